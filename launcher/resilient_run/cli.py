@@ -240,6 +240,7 @@ def _make_options(args: argparse.Namespace) -> Options:
         limits=Limits(
             hang_timeout_s=hang_timeout_s,
             first_step_timeout_s=args.first_step_timeout,
+            is_off=args.hang_timeout == "off",
             link_retry_s=retry_s(os.environ) if config.max_nodes > 1 else 0.0,
         ),
         run_id=rendezvous.run_id,
@@ -250,7 +251,6 @@ def _make_options(args: argparse.Namespace) -> Options:
         ports=args.port_range,
         interface=interface,
         rendezvous=replace(rendezvous, spec=spec),
-        detect_hangs=args.hang_timeout != "off",
         injections=tuple(args.inject),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )

@@ -56,7 +56,6 @@ class Options:
         ports: the ports on which this agent may listen. None: any port.
         interface: the network interface with this address. "": it is not known, or there is no
             other node.
-        detect_hangs: False for `--hang-timeout off`.
         injections: the faults to inject, as given with `--inject`.
         signals: the numbers of the signals in `signals_to_handle`.
         error_file: the file for the first failure of the job. "": none.
@@ -82,7 +81,6 @@ class Options:
         default_factory=rendezvous_options.RendezvousOptions
     )
     master_port: int = 0
-    detect_hangs: bool = True
     injections: tuple[str, ...] = ()
     checkpoint_dir: str = ""
     checkpoint_every: int = 0
@@ -137,7 +135,7 @@ class Options:
             has_peers=self.rendezvous.has_peers,
             ttl_s=self.rendezvous.ttl_s,
             connect_timeout_s=self.rendezvous.connect_timeout_s,
-            detects_hangs=self.detect_hangs,
+            detects_hangs=not self.limits.is_off,
         )
 
 
@@ -389,11 +387,13 @@ TABLE = {
            "there are none. By default they cost about 0.5 % of the time.", minimum=0),
   ),
   "Timeouts": (
-    Option("--hang-timeout TIME", JOB, "The seconds without progress after which a rank has hung. "
-           "With auto, they are learned from the usual step. With off, hangs are not detected.",
-           default="auto", read=_hang_timeout),
-    Option("--first-step-timeout SECONDS", JOB, "The hang timeout until the second step of a "
-           "generation, while the model is built and restored.", default=300, read=_positive),
+    Option("--hang-timeout TIME", JOB, "The seconds without progress after which a rank has hung, "
+           "whatever it does. With off, only the timeout of the script's process group holds. With "
+           "auto, a job that is certainly stuck recovers sooner, after a time that is learned from "
+           "the usual step.", default="auto", read=_hang_timeout),
+    Option("--first-step-timeout SECONDS", JOB, "The hang timeout until the first step of a "
+           "generation has ended, while the model is built and restored. If only --hang-timeout is "
+           "a number, it is at least 300.", read=_positive),
     Option("--start-timeout SECONDS", JOB, "The time for all workers to reach the train function, "
            "from the first one on. The imports before the start, and a transfer of "
            "--checkpoint-copy-to, may stand still for as long.", default=600, read=_positive),

@@ -180,9 +180,7 @@ class Checkup:
         if not self._trial.is_seeded:
             self._trial = msgspec.structs.replace(self._trial, is_seeded=True)
             self._notes.append(
-                "The script seems to lack a seed, so the check has seeded the first processes. A "
-                "later process draws other numbers before job.protect(). If they matter, as for a "
-                "split of the data, call torch.manual_seed(0) first."
+                "The script seems to lack a seed, so the check has given all runs the same one."
             )
             return self._repeat()
         self._demand = Demand(allows_rounding=True, noise=noise)
@@ -292,7 +290,7 @@ class Checkup:
             directory = _mirror(Path.cwd(), scratch / "files")
             starts, arguments = {scratch / "first": trial}, list(fault)
             if trial.stop_step is not None:
-                # Like a process that replaces another one, the second start gets no seed.
+                # The second start must find the seed in the checkpoint.
                 again = msgspec.structs.replace(trial, stop_step=None, is_seeded=False)
                 starts[scratch / "second"] = again
                 arguments.append(f"--checkpoint-dir={scratch / 'checkpoints'}")

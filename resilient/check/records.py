@@ -23,6 +23,8 @@ CUT = "cut"
 LOST_TENSORS = "A fault loses the tensors in "
 """Begins the sentence in which a rank names unprotected objects that no record contains."""
 
+TRIAL_SEED = 1
+
 
 class Trial(msgspec.Struct, frozen=True):
     """What the ranks of a run must do.
@@ -30,7 +32,7 @@ class Trial(msgspec.Struct, frozen=True):
     Attributes:
         num_steps: the run ends after this number of steps.
         is_plain: the script gets a job that has only torch's own parts.
-        is_seeded: the first processes seed their generators before the train function.
+        is_seeded: the training has `TRIAL_SEED`, also for the generators that the preamble seeds.
         is_simplified: dropout is off, and BatchNorm normalises each sample by itself. So the
             gradient of a sample does not depend on the rank that computes it.
         stop_step: the job stops before this step, as after `job.stop()`.

@@ -245,6 +245,22 @@ class WorkersHung(Message, frozen=True):
     stopped: tuple[Worker, ...] = ()
 
 
+class WorkersStill(Message, frozen=True):
+    """Workers stand still, which may be no fault. The node repeats this as long as it is true.
+
+    Attributes:
+        waiting: the ranks of the node, if each has been in one wait for the learned time.
+        step, age_s: their lowest step, and the shortest of their waits.
+        debugged: the workers that are in a debugger.
+    """
+
+    generation: int
+    waiting: tuple[Worker, ...]
+    step: int = 0
+    age_s: float = 0.0
+    debugged: tuple[Worker, ...] = ()
+
+
 class StacksRead(Message, frozen=True):
     """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
 
@@ -431,6 +447,7 @@ Event = (
     | WorkerExited
     | CheckpointsInMemory
     | WorkersHung
+    | WorkersStill
     | StacksRead
     | WorkMeasured
     | WorkerSlow

@@ -478,6 +478,7 @@ class Plan(Struct, frozen=True, dict=True):
         in_new_processes: workers that have trained before continue in new processes, because one of
             them had too little memory for the recovery.
         renewed: workers that do so because a symptom has come twice; see job/machines.py.
+        seed: a number that stays the same in this start of the job, and differs between jobs.
     """
 
     generation: int
@@ -491,6 +492,7 @@ class Plan(Struct, frozen=True, dict=True):
     donors: tuple[tuple[Worker, int], ...] = ()
     in_new_processes: bool = False
     renewed: tuple[Worker, ...] = ()
+    seed: int = 0
 
     def __post_init__(self) -> None:
         if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:

@@ -295,6 +295,8 @@ class GenerationState(Struct, frozen=True):
         num_spare_deaths: the number of spares that have ended by themselves.
         has_devices: its ranks train on devices of their own, such as GPUs.
         pause_reason: why its ranks were told to pause; "" if they were not.
+        waiting, waiting_until_s: the ranks that stand still, and until when this is known.
+        debugged_until_s: until when a rank counts as being in a debugger.
         test: the newest node test.
         tested: for the nodes without a rank that were tested, whether they have passed. A test
             may also show nothing about a node.
@@ -312,6 +314,9 @@ class GenerationState(Struct, frozen=True):
     num_spare_deaths: int = 0
     has_devices: bool = False
     pause_reason: str = ""
+    waiting: Ranks = 0
+    waiting_until_s: float = -inf
+    debugged_until_s: float = -inf
     test: NodeTest | None = None
     tested: Mapping[str, bool] = {}
 

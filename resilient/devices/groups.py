@@ -25,13 +25,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.devices import nccl
+from resilient.devices import nccl, timeouts
 from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
 from resilient.stderr import say
-from resilient.torch_private import gloo
+from resilient.torch_private import gloo, waits
 from resilient.torch_private.process_groups import (
     backend_of,
     end_interrupted_batches,
@@ -48,9 +48,6 @@ _ABORT_TIMEOUT_S = 10.0
 _SHARED_KEY = "resilient/shared"
 OWN_DEVICE_VARIABLE = "RESILIENT_OWN_DEVICE"
 """Environment variable that is set if each worker of a node sees only one device, its own."""
-_TIMEOUT = timedelta(minutes=30)
-"""Timeout of the process groups. The agent notices a hang much earlier, and aborts the
-generation."""
 
 
 @contextmanager
@@ -58,7 +55,7 @@ def made_already() -> Iterator[None]:
     """Let a script call `init_process_group()` and `destroy_process_group()`, as with torchrun.
 
     The default group already exists when the train function begins, and ends with the generation.
-    So these calls do nothing, in whichever module the script has imported the functions.
+    So these calls change no group, in whichever module the script has imported the functions.
     """
     for names, name in _importers():
         names[name] = _REPLACEMENTS[name]
@@ -80,8 +77,11 @@ def _importers() -> list[tuple[dict[str, Any], str]]:
     ]
 
 
-def _do_nothing(*args: Any, **kwargs: Any) -> None:
+def note_timeout(
+    backend: Any = None, init_method: Any = None, timeout: Any = None, *args: Any, **kwargs: Any
+) -> None:
     """Replaces `init_process_group`."""
+    timeouts.note(timeout)
 
 
 def _destroy_if_not_default(group: Any = None) -> None:
@@ -91,7 +91,7 @@ def _destroy_if_not_default(group: Any = None) -> None:
 
 
 _REPLACEMENTS: dict[str, Any] = {
-    "init_process_group": _do_nothing,
+    "init_process_group": note_timeout,
     "destroy_process_group": _destroy_if_not_default,
 }
 _TORCH_FUNCTIONS = {name: getattr(dist, name) for name in _REPLACEMENTS}
@@ -141,6 +141,7 @@ def _backend(device: torch.device, *, shared: bool = False) -> str:
     return f"cpu:gloo,{device.type}:{dist.get_default_backend_for_device(device.type)}"
 
 
+@waits.reported
 def connect(host: str, port: int, check: Callable[[], None]) -> dist.TCPStore:
     """Connect to the store of the generation.
 
@@ -168,7 +169,7 @@ def connect(host: str, port: int, check: Callable[[], None]) -> dist.TCPStore:
             if time.monotonic() > deadline_s:
                 raise
         else:
-            store.set_timeout(_TIMEOUT)
+            store.set_timeout(timeouts.OF_THE_RUNTIME)
             return store
 
 
@@ -198,6 +199,7 @@ def _answers(host: str, port: int, check: Callable[[], None]) -> bool:
     return False
 
 
+@waits.reported
 def join(store: dist.Store, rank: int, world_size: int, device: torch.device) -> None:
     """Create the default process group of the generation.
 
@@ -217,7 +219,7 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
     _unstack_excepthook()
     backend = _backend(device, shared=shared)
     dist.init_process_group(
-        backend, store=store, rank=rank, world_size=world_size, timeout=_TIMEOUT
+        backend, store=store, rank=rank, world_size=world_size, timeout=timeouts.OF_THE_RUNTIME
     )
     _hooks[1] = sys.excepthook
 
@@ -326,7 +328,7 @@ def leave(*, orderly: bool = False) -> None:
             dist.destroy_process_group()
     forget_process_groups()
     if groups:
-        delay_s = _TIMEOUT.total_seconds() if gloo.forget_lost_operation() else 0.0
+        delay_s = timeouts.OF_THE_RUNTIME.total_seconds() if gloo.forget_lost_operation() else 0.0
         destroyer = start_thread("resilient-undertaker", _destroy, groups, delay_s)
         if not delay_s:
             destroyer.join(_DESTROY_TIMEOUT_S)

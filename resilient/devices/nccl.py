@@ -29,6 +29,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import Interrupted
 from resilient.state.threads import start_thread
+from resilient.torch_private import waits
 from resilient.torch_private.process_groups import (
     after_each_new_group,
     backend_of,
@@ -157,6 +158,7 @@ def _note(value: Any) -> None:
         unconfirmed.add(StorageWeakRef(value.untyped_storage()))
 
 
+@waits.reported
 def _connect(device: torch.device, is_aborting: Callable[[], bool], group: Any) -> None:
     """Create the communicator of a group. Single messages in the group then use it, too.
 

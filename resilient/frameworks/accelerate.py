@@ -24,6 +24,7 @@ from resilient.data.indexed import Indexed
 from resilient.data.interfaces import Division, Hooks
 from resilient.data.loader import JobLoader, arguments_of
 from resilient.data.sampling import EpochSampler
+from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks import check_release
 
@@ -40,6 +41,21 @@ def begin_generation(device: torch.device) -> None:
     if state is not None:
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()
+        _note_timeouts(state.PartialState)
+
+
+@functools.cache
+def _note_timeouts(kind: Any) -> None:
+    """Note `InitProcessGroupKwargs.timeout` and `TrainingArguments.ddp_timeout`. Accelerate drops
+    them, because the default group exists already."""
+    original = kind.__init__
+
+    @functools.wraps(original)
+    def note_and_init(state: Any, *args: Any, **kwargs: Any) -> None:
+        timeouts.note(kwargs.get("timeout"))
+        original(state, *args, **kwargs)
+
+    kind.__init__ = note_and_init
 
 
 def watch(loader: JobLoader, hooks: Hooks) -> None:

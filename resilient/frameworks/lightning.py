@@ -9,8 +9,8 @@ validation is a section of the step. If a fault interrupts it, the new trainer v
 
 The adapter replaces methods of the trainer's loops and of its strategy. It imports nothing of
 Lightning, which exists under two names. It uses `_results` of the loop over the batches, with the
-attributes of the metrics in it, `_data_fetcher` of the loop over the epochs, and `_sampler` of the
-wrapper around a sampler of the script (in resilient/data/sampling.py).
+attributes of the metrics in it, `_data_fetcher` of the loop over the epochs, `_timeout` of the
+strategy, and `_sampler` of the wrapper around a sampler of the script (resilient/data/sampling.py).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
+from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.loop import Loop, OpenSection
@@ -207,6 +208,7 @@ class LightningAdapter:
         loop.val_loop.run, strategy.process_dataloader = self.validate, self.process_dataloader
         self._to_device, strategy.batch_to_device = strategy.batch_to_device, self.batch_to_device
         strategy.parallel_devices = _Devices([job.device] * job.world_size)
+        timeouts.note(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
         self._is_after_fault = job.step > 0
         if self._is_after_fault:
             trainer.num_sanity_val_steps = 0

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
+from resilient.torch_private import waits
 from resilient.torch_private.ddp import check_exchanged
 from resilient.torch_private.tensors import call_after_backward, current_backward, running_node
 
@@ -151,7 +152,7 @@ class DdpWatch(BackwardHooks):
         check_exchanged(self._ddp)
 
     def _enter_backward(self) -> None:
-        self.is_local = not self._counts()
+        self.is_local, waits.is_reducer_waiting = not self._counts(), False
         super()._enter_backward()
 
     def _counts(self) -> bool:
@@ -165,8 +166,10 @@ class DdpWatch(BackwardHooks):
 
     def _finish(self) -> None:
         self._clock.begin_wait()
+        waits.is_reducer_waiting = True
         call_after_backward(self._reducer_returned)  # it does not run if the reducer raises
 
     def _reducer_returned(self) -> None:
         self.has_exchanged = True
+        waits.is_reducer_waiting = False
         self._clock.end_wait()

@@ -4,11 +4,13 @@ The training thread writes the page, and the agent reads it. No messages are nee
 only a few memory writes, and the agent can still read the page if the worker is stopped or never
 releases the GIL. The page is a memfd that the agent holds open, so its content survives the worker.
 
-The page has three parts:
+The page has four parts:
 
 * The *progress words* are the step, the activity, the time of the last progress and similar
   numbers. Each word is written with a single aligned 64-bit store. So a reader may see one word
   that is newer than another one, which does no harm.
+* The *sight* says what the training thread does while it makes no progress. Another thread writes
+  it; see worker/watcher.py.
 * The *times* of the newest steps say how long the rank has worked, and how long it has waited for
   the other ranks.
 * The *records* and *areas* keep the small state of the rank at the last steps, such as its random
@@ -34,7 +36,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from resilient.control.cluster.hang_detector import Activity
+from resilient.control.cluster.hang_detector import Activity, Sight
 
 HEADER_BYTES = 4096
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
@@ -42,11 +44,12 @@ NUM_RECORDS = 4
 NUM_PINS = 4  # further records
 MAX_STATE_BYTES = AREA_BYTES
 PAGE_BYTES = HEADER_BYTES + (NUM_RECORDS + NUM_PINS) * AREA_BYTES
-_NAME_OFFSET, _NAME_BYTES = 1024, 128
+_SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
+_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED = range(13, 17)
 
 # Index of the first record. A record has four words: sequence number, step, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 4
@@ -193,15 +196,25 @@ class Page:
         self._words[_PROGRESS_NS] = time.monotonic_ns()
 
     def enter_section(self, name: str, timeout_ns: int) -> None:
-        data = name.encode()[: _NAME_BYTES - 1]
-        self._map[_NAME_OFFSET : _NAME_OFFSET + _NAME_BYTES] = data.ljust(_NAME_BYTES, b"\0")
+        self._write_text(_SECTION_OFFSET, name)
         self._words[_SECTION_NS] = timeout_ns
         self.act(Activity.SECTION)
 
     def leave_section(self, activity: Activity) -> None:
-        self._map[_NAME_OFFSET : _NAME_OFFSET + _NAME_BYTES] = bytes(_NAME_BYTES)
+        self._write_text(_SECTION_OFFSET, "")
         self._words[_SECTION_NS] = 0
         self.act(activity)
+
+    def show(self, sight: Sight) -> None:
+        self._write_text(_PLACE_OFFSET, sight.place)
+        self._words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
+        self._words[_WAITED_MS] = int(1e3 * sight.waited_s)
+        self._words[_IS_DEBUGGED] = sight.is_debugged
+        self._words[_LOOKED_NS] = int(1e9 * sight.looked_s)
+
+    def _write_text(self, offset: int, text: str) -> None:
+        data = text.encode(errors="replace")[: _TEXT_BYTES - 1]
+        self._map[offset : offset + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
 
     def set_persisted(self, step: int) -> None:
         self._words[_PERSISTED] = step
@@ -256,10 +269,7 @@ class Page:
 
     def read(self) -> Reading:
         words = self._words
-        section = ""
-        if words[_ACTIVITY] == Activity.SECTION:
-            raw = bytes(self._map[_NAME_OFFSET : _NAME_OFFSET + _NAME_BYTES])
-            section = raw.split(b"\0", 1)[0].decode(errors="replace")
+        section = self._text(_SECTION_OFFSET) if words[_ACTIVITY] == Activity.SECTION else ""
         activity = words[_ACTIVITY]
         persisted = words[_PERSISTED]
         (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
@@ -278,6 +288,16 @@ class Page:
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
         )
+
+    def sight(self) -> Sight:
+        words = self._words
+        if not words[_LOOKED_NS]:
+            return Sight()
+        times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
+        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET))
+
+    def _text(self, offset: int) -> str:
+        return self._map[offset : offset + _TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")
 
     def step_times(self, after: int) -> list[StepTimes]:
         """Return the times of the committed steps after that one, of the newest `NUM_READABLE`."""

@@ -97,6 +97,7 @@ class Start(Message, frozen=True):
         in_new_process: a worker that has called the train function before continues in a new
             process.
         has_next_node: another node of the generation keeps a peer page for this rank.
+        seed: see `Plan`.
     """
 
     generation: int
@@ -113,6 +114,7 @@ class Start(Message, frozen=True):
     donors: tuple[int, ...] = ()
     in_new_process: bool = False
     has_next_node: bool = False
+    seed: int = 0
 
 
 class NextNode(Message, frozen=True):

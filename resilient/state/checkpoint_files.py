@@ -32,7 +32,7 @@ INDEX = "tensors.json"
 DATA = "__0_0.distcp"
 """The file with all tensors. The name is that of `torch.distributed.checkpoint` (DCP)."""
 
-FORMAT_VERSION = 3
+FORMAT_VERSION = 4
 STEP_DIR = re.compile(r"step-(\d{8,})")
 UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
@@ -21,6 +21,7 @@ from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
 from resilient.state.encoding import dtype_of
+from resilient.state.nested import SEPARATOR
 from resilient.state.parts import Placement, placement_of
 from resilient.state.reshard_plan import Span
 from resilient.state.sharding import classes_of, layouts_of
@@ -34,7 +35,8 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     Args:
         checkpoint: the directory of one step, or a checkpoint directory, of which the newest step
             is used.
-        name: the name of the module in `job.protect()`. "": the only module.
+        name: the name of the module in `job.protect()`, or of the plain object that contains it.
+            "": the only module.
 
     Returns:
         A line that tells the user what was written.
@@ -86,11 +88,12 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
         for module, names in tree.get(NAMES, {}).items():
             modules.setdefault(module, {}).update(names)
     known = ", ".join(sorted(modules)) or "none"
-    if name and name not in modules:
+    fitting = [name] if name in modules else _modules_in(name, modules)
+    if name and not fitting:
         raise ConfigError(f"there is no module {name!r} in {path}. Its modules: {known}")
-    if not name and len(modules) != 1:
+    if len(fitting) != 1:
         raise ConfigError(f"choose a module of {path} with --object. Its modules: {known}")
-    name = name or next(iter(modules))
+    (name,) = fitting
     wanted = set(modules[name].values())
     placement = placement_of(trees[0])
     # If each rank had whole tensors, a script would save those of rank 0.
@@ -100,6 +103,13 @@ def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
     if missing := sorted(wanted - tensors.keys()):
         raise CheckpointCorrupt(f"{missing[0]} is missing")
     return name, {key: tensors[source] for key, source in modules[name].items()}
+
+
+def _modules_in(name: str, modules: Collection[str]) -> list[str]:
+    """Return the modules inside the plain object with this name. "": those with their own names."""
+    if name:
+        return [its for its in modules if its.startswith(name + SEPARATOR)]
+    return [its for its in modules if SEPARATOR not in its] or list(modules)
 
 
 def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors:

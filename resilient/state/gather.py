@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.torch_private import gloo
-from resilient.torch_private.process_groups import process_groups
+from resilient.torch_private.process_groups import process_groups, timeout_of
 
 _OWN_GROUP = "resilient"
 _LENGTH_BYTES, _HEAD_BYTES = 8, 128
@@ -22,7 +22,7 @@ def make_own_group() -> None:
     This is for jobs on GPUs. There, a thread of the script may use the default group on the CPU at
     any time, as `async_save` of torch does. All ranks must call this function.
     """
-    dist.new_group(backend="gloo", group_desc=_OWN_GROUP)
+    dist.new_group(backend="gloo", timeout=timeout_of(dist.group.WORLD), group_desc=_OWN_GROUP)
 
 
 def group_of(group: Any) -> Any:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice
-from operator import is_, methodcaller
+from operator import is_, methodcaller, ne
 from typing import Any
 
 import torch
@@ -44,7 +44,7 @@ class OptimizerEntry:
         params: the parameters of all groups.
         names: their names. The optimizer state refers to parameters by position, so their order
             must not change.
-        num_first_groups: the number of parameter groups at `job.protect`.
+        first_params: the parameters of each group at `job.protect`.
         states: the state tensors by name, such as "optimizer.state.0.exp_avg".
     """
 
@@ -52,7 +52,7 @@ class OptimizerEntry:
         self.name = name
         self.optimizer, self.keeper = optimizer, keeper_of(optimizer)
         self.names: list[str] = []
-        self.num_first_groups = len(optimizer.param_groups)
+        self.first_params = [list(group["params"]) for group in optimizer.param_groups]
         self.states: Tensors = {}
         # All values of the state at the last `read`. None: the next `read` must encode them again.
         self._values: list[Any] | None = None
@@ -67,7 +67,7 @@ class OptimizerEntry:
         """Accept the current parameter groups. The caller must set `names` again."""
         groups = self.optimizer.param_groups
         self.params: list[Tensor] = [param for group in groups for param in group["params"]]
-        self._num_groups = len(groups)
+        self._sizes = self._read_sizes()
         self._values, self._group_values = None, []
 
     @property
@@ -76,8 +76,19 @@ class OptimizerEntry:
         return _order_of(self.names)
 
     def has_new_groups(self) -> bool:
-        """Return whether parameter groups were added or removed since `protect`."""
-        return len(self.optimizer.param_groups) != self._num_groups
+        """Return whether groups or their parameters were added or removed since `protect`."""
+        return self._read_sizes() != self._sizes
+
+    def _read_sizes(self) -> list[int]:
+        return [len(group["params"]) for group in self.optimizer.param_groups]
+
+    def drop_added(self) -> None:
+        """Return to the groups and the parameters that the optimizer had at `protect`."""
+        groups = self.optimizer.param_groups
+        del groups[len(self.first_params) :]
+        for group, first in zip(groups, self.first_params, strict=False):
+            if len(group["params"]) != len(first):
+                group["params"][:] = first
 
     def read(self) -> Node:
         """Return the encoded hyperparameters and state. Tensors are replaced by their names in
@@ -140,12 +151,13 @@ class OptimizerEntry:
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
             self._group_values[index] = values if immutable else None
         if changed:  # create a new list, because snapshots refer to the old one
-            self._groups_node = [list(self._group_nodes), self._names_by_group]
+            is_resized = any(map(ne, self._sizes, map(len, self.first_params)))
+            self._groups_node = [list(self._group_nodes), self._names_by_group, is_resized]
         return self._groups_node
 
     def check(self, node: Node) -> None:
         """Raise ConfigError if this state belongs to an optimizer with other parameter groups."""
-        sizes = [len(group["params"]) for group in self.optimizer.param_groups]
+        sizes = self._read_sizes()
         saved = list(map(len, names_of(node)))
         if sizes != saved:
             raise ConfigError(
@@ -261,6 +273,12 @@ def keeper_of(optimizer: Optimizer) -> Optimizer:
         f"{type(optimizer).__name__} has no torch optimizer for the parameters of this rank: "
         "remove overlap_with_ddp=True, or use another optimizer"
     )
+
+
+def has_resized_group(node: Node) -> bool:
+    """Return whether the script has changed the size of a group during the training. Otherwise,
+    another size means that it builds another optimizer now."""
+    return bool(node[0][2])
 
 
 def groups_of(node: Node) -> list[Node]:

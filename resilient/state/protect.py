@@ -618,10 +618,10 @@ class Protected:
         return written <= extent
 
     def drop_added_groups(self) -> None:
-        """Remove the parameter groups that the script has added after `protect`, because the code
-        that adds them may run again. The `rewind` methods undo this."""
+        """Remove what the script has added to the optimizers after `protect`, because the code
+        that adds it may run again. The `rewind` methods undo this."""
         for entry in self._registry.optimizers if self._registry else ():
-            del entry.optimizer.param_groups[entry.num_first_groups :]
+            entry.drop_added()
 
     def read_epoch_start(self, step: int) -> EpochStart:
         """Return the small state, because an epoch begins."""
@@ -822,6 +822,8 @@ class Protected:
             or fresh.parameters.keys() != old.parameters.keys()
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
+            for entry, before in zip(fresh.optimizers, old.optimizers, strict=True):
+                entry.first_params = before.first_params
             self._registry = fresh
             self._keep_names()
 

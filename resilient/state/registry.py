@@ -21,7 +21,7 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
 from resilient.state.fills import allocate, take_over
 from resilient.state.objects import Replicated
-from resilient.state.optimizers import OptimizerEntry, names_of
+from resilient.state.optimizers import OptimizerEntry, has_resized_group, names_of
 from resilient.state.snapshot import (
     NAMES,
     PLACEMENT_KEY,
@@ -363,17 +363,22 @@ class ProtectedObjects:
             )
 
     def fit_groups(self, tree: Mapping[str, Node]) -> None:
-        """Give the optimizers the parameter groups that the script has added after `protect`."""
+        """Give the optimizers the groups and parameters that were added after `protect`."""
         params = self.parameters | {a: self.parameters[name] for a, name in self.aliases.items()}
         for entry in self.optimizers:
             groups = entry.optimizer.param_groups
-            del groups[entry.num_first_groups :]
-            for names in names_of(tree[entry.name])[len(groups) :]:
-                if params.keys() >= set(names):  # else `OptimizerEntry.check` refuses the state
-                    # An inner optimizer learns of the group only through the outer one.
-                    is_plain = entry.keeper is entry.optimizer
+            entry.drop_added()
+            # An inner optimizer learns only of a whole group, and only through the outer one.
+            is_plain = entry.keeper is entry.optimizer
+            for index, names in enumerate(names_of(tree[entry.name])):
+                if not params.keys() >= set(names):  # `OptimizerEntry.check` refuses the state
+                    break
+                saved = [params[name] for name in names]
+                if index >= len(groups):
                     add = groups.append if is_plain else entry.optimizer.add_param_group
-                    add({"params": [params[name] for name in names]})
+                    add({"params": saved})
+                elif is_plain and has_resized_group(tree[entry.name]):
+                    groups[index]["params"][:] = saved
             entry.look_again()
         self._name_trained()
 

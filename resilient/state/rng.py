@@ -11,6 +11,7 @@ import ctypes
 import hashlib
 import random
 import sys
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import torch
@@ -98,27 +99,39 @@ def _no_tensor(*_: Any) -> Any:
     raise AssertionError("the state of a generator of numpy has no tensor")
 
 
-def set_seed(seed: int) -> None:
-    """Seed every generator that `RandomState` reads. This takes less than 10 us on a CPU.
+def set_seed(seed: int, names: Collection[str] = Generators._fields) -> None:
+    """Seed the generators that `RandomState` reads. This takes less than 10 us on a CPU.
 
     Args:
         seed: a number of at most 63 bits.
+        names: the fields of `Generators` that get it.
     """
-    random.seed(seed)
+    if "python" in names:
+        random.seed(seed)
     # Do not call torch.manual_seed. As long as no device is initialised, each call queues another
     # function for the initialisation.
-    torch.default_generator.manual_seed(seed)
+    if "torch" in names:
+        torch.default_generator.manual_seed(seed)
     numpy: Any = sys.modules.get("numpy.random")
-    if numpy is not None:
+    if "numpy" in names and numpy is not None:
         numpy.seed(seed & 0xFFFFFFFF)
-    if _is_initialized(module := _device_module()):
+    if "device" in names and _is_initialized(module := _device_module()):
         module.manual_seed(seed)
 
 
 def seed_all(rank: int, step: int) -> None:
     """Seed every generator from the rank and the step, because the state of this rank is lost."""
-    digest = hashlib.blake2b(f"{rank}:{step}".encode(), digest_size=8).digest()
-    set_seed(int.from_bytes(digest, "little") >> 1)
+    set_seed(_seed_of(f"{rank}:{step}"))
+
+
+def seed_rank(seed: int, rank: int, names: Collection[str] = Generators._fields) -> None:
+    """Give these generators independent states, which follow from the seed and the rank."""
+    for name in names:
+        set_seed(_seed_of(f"{seed}:{rank}:{name}"), [name])
+
+
+def _seed_of(text: str) -> int:
+    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little") >> 1
 
 
 def _as_tensor(data: bytes) -> torch.Tensor:

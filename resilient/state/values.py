@@ -68,7 +68,7 @@ class Converter:
             if type(value) in ATOMS or depth > MAX_DEPTH or len(found) > 10 * MAX_COMPARED:
                 return
             found[path] = value
-            if not self.is_foreign(value) and len(parts := _parts_of(value)) <= MAX_COMPARED:
+            if not self.is_foreign(value) and len(parts := parts_of(value)) <= MAX_COMPARED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
 
@@ -108,7 +108,7 @@ class Converter:
             return {_KIND: self._name_of(kind, path), "value": value.name}
         if kind in (list, tuple, deque) and ATOMS.issuperset(map(type, value)):
             return value
-        parts = _parts_of(value)
+        parts = parts_of(value)
         if not ATOMS.issuperset(map(type, parts.values())):
             parts = {k: self.to_plain(its, f"{path}.{k}", depth + 1) for k, its in parts.items()}
         if kind is deque:
@@ -267,7 +267,7 @@ def is_plain_object(value: Any) -> bool:
     return is_of_python and has_attributes and not issubclass(kind, OPAQUE)
 
 
-def _parts_of(value: Any) -> dict[Any, Any]:
+def parts_of(value: Any) -> dict[Any, Any]:
     """Return the items of a container or the attributes of a plain object, in a new dict."""
     if isinstance(value, (list, tuple, deque)):
         return dict(enumerate(value))

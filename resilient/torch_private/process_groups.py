@@ -6,6 +6,7 @@ import functools
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from types import FrameType
 from typing import Any
 
@@ -121,6 +122,12 @@ def backend_of(group: Any, device_type: str) -> Any:
     except RuntimeError:
         return None
     return getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
+
+
+def timeout_of(group: Any) -> timedelta | None:
+    """Return the longest timeout among the back ends of a group, or None if they show none."""
+    options = (getattr(backend_of(group, its.type), "options", None) for its in group._device_types)
+    return max((its._timeout for its in options if its is not None), default=None)
 
 
 def num_collectives(group: Any) -> int:

@@ -16,6 +16,7 @@ those in a CUDA graph are not seen.
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, cast
 
@@ -46,6 +47,21 @@ class WaitObserver(Protocol):
 
 
 _observer: WaitObserver | None = None
+_counted_thread = _num_begun = 0
+
+is_reducer_waiting = False
+"""The backward pass of a DDP module has nothing left to do but to wait for the gradients."""
+
+
+def count_in_this_thread() -> None:
+    """Let `num_begun` count the waits of the calling thread."""
+    global _counted_thread
+    _counted_thread = threading.get_ident()
+
+
+def num_begun() -> int:
+    """Return how many reported waits the counted thread has begun, with or without an observer."""
+    return _num_begun
 
 
 def observe(observer: WaitObserver, device: torch.device) -> None:
@@ -69,7 +85,12 @@ def reported(function: _Function, *, of_stream: bool = False) -> _Function:
 
     @functools.wraps(function)
     def report_and_call(*args: Any, **kwargs: Any) -> Any:
-        observer = None if torch.compiler.is_compiling() else _observer
+        global _num_begun
+        if torch.compiler.is_compiling():
+            return function(*args, **kwargs)
+        if threading.get_ident() == _counted_thread:
+            _num_begun += 1
+        observer = _observer
         if observer is None or not observer.begin_wait(args[0] if of_stream else None):
             return function(*args, **kwargs)
         result = function(*args, **kwargs)

@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, TypeVar
 
 import torch
@@ -21,6 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.check.records import TRIAL_SEED
 from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind
@@ -34,8 +35,10 @@ from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
 from resilient.state.gather import group_of, make_own_group
+from resilient.state.nested import with_nested
 from resilient.state.optimizers import KeptGradients
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
+from resilient.state.rng import Generators, seed_rank
 from resilient.stderr import say
 from resilient.torch_private import ddp, gloo
 from resilient.torch_private.process_groups import backend_of, split_axis
@@ -98,8 +101,8 @@ class TrainCall:
 
     @property
     def step(self) -> int:
-        repeated = self.epochs.repeated_step
-        return self.steps.step if repeated is None else repeated
+        self.epochs.note_use_of_progress()
+        return self.steps.step
 
     @property
     def first_world_size(self) -> int:
@@ -107,6 +110,21 @@ class TrainCall:
         if not first.world_size:
             first.world_size = self._saved_tree.get(first_call.NAME, {}).get("world_size", 0)
         return first.world_size or context.first_world_size
+
+    def seed_generators(self, unseeded: Collection[str], seed_of_start: int) -> None:
+        """Let the set-up draw the same numbers as in the first call on this rank.
+
+        Args:
+            unseeded: the generators that the preamble has not seeded.
+            seed_of_start: becomes the seed of the training, unless an earlier start has chosen one.
+        """
+        first, trial = self.context.first_call, self.context.trial
+        if trial is not None and trial.is_seeded:
+            seed_of_start = TRIAL_SEED
+            unseeded = unseeded if self.generation_context.generation else Generators._fields
+        if not first.seed:
+            first.seed = self._saved_tree.get(first_call.NAME, {}).get("seed") or seed_of_start
+        seed_rank(first.seed, self.generation_context.rank, unseeded)
 
     @functools.cached_property
     def _saved_tree(self) -> dict[str, Any]:
@@ -329,9 +347,11 @@ class TrainCall:
             loader.end_epoch()  # the script may have read batches from it
             accelerate.check_length(loader)
             num_ranks = loader.first_world_size
-        objects = {
-            name: accelerate.unwrap(ddp.unwrap(value), num_ranks) for name, value in objects.items()
-        }
+
+        def unwrap(value: Any) -> Any:
+            return accelerate.unwrap(ddp.unwrap(value), num_ranks)
+
+        objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
         objects[first_call.NAME] = self.context.first_call
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
         # Such an object must be equal on all ranks, but each stage has other parameters.
@@ -436,7 +456,9 @@ class TrainCall:
     def log(self, values: dict[str, Any]) -> None:
         self.steps.check()
         generation, rank = self.generation_context.generation, self.generation_context.rank
-        numbers = self.context.metrics.log(self.step, generation, rank, values)
+        repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
+        step = self.steps.step if repeated is None else repeated
+        numbers = self.context.metrics.log(step, generation, rank, values)
         if "loss" in numbers:
             self.context.page.set_loss(numbers["loss"])
 

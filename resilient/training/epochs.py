@@ -126,7 +126,7 @@ class Epochs(Replicated):
         self.has_returned = self.has_ended_pass = False
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
-        self._has_used_newer_model = False  # in the repeated code before the batches
+        self._has_used_progress = False  # in the repeated code before the batches
 
     @property
     def are_restored(self) -> bool:
@@ -300,11 +300,15 @@ class Epochs(Replicated):
         def warn(*_: Any) -> None:
             if not torch.compiler.is_compiling():
                 hook.remove()
-                self._has_used_newer_model = True
+                self.note_use_of_progress()
                 self._warn_of_newer_model("before the batches of the epoch")
 
         # A hook of the model itself would also get into its copies, and into pickles of it.
         hook = self._forward_hook = register_module_forward_pre_hook(warn)
+
+    def note_use_of_progress(self) -> None:
+        """Note that the script uses the model or the step, which are newer in repeated code."""
+        self._has_used_progress |= self.repeated_step is not None
 
     def may_train(self, place: str) -> bool:
         """Return whether the script may train on a new iterator over a protected loader.
@@ -349,9 +353,9 @@ class Epochs(Replicated):
             start = replace(start, generators=Generators(*drawn), rates=rates)
             self._rank_state.epoch_start = start
         elif not self._steps.has_committed:  # the restored state has the changes of this code
-            # Another rate is a new setting, unless it may follow from the newer model.
+            # Another rate is a new setting, unless it may follow from the newer model or step.
             if self._generation_context.resume_point.is_start:
-                rates = self._protected.read_rates(start, keeps_new=not self._has_used_newer_model)
+                rates = self._protected.read_rates(start, keeps_new=not self._has_used_progress)
                 self._rank_state.epoch_start = replace(self._rank_state.epoch_start, rates=rates)
             self._rewind()
         self._protected.begin_batches()

@@ -1,8 +1,12 @@
-"""Remembers the world size and the hyperparameters of the first call of the train function.
+"""Remembers the world size, the seed and the hyperparameters of the train function's first call.
 
 A script may compute a hyperparameter from the number of ranks. On fewer ranks it then gets another
 value, although the global batch stays the same. The first values are a part of the protected state,
 so new processes and jobs that continue from a checkpoint know them, too.
+
+A script without a seed may draw its split of the data in the set-up. So each call begins with
+random states that follow from the rank and from the *seed of the training*. It serves any number
+of ranks, and needs no copy from a lost node.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
+from torch.distributed import Store
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
@@ -20,6 +25,7 @@ NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""
 
 _CLASS = "class"
+_SEED_KEY = "first_call/seed"
 
 
 class FirstCall(Replicated):
@@ -27,14 +33,25 @@ class FirstCall(Replicated):
 
     Attributes:
         world_size: see `Job.first_world_size`. It is 0 until this process knows the value.
+        seed: the seed of the training, or 0 in the same way.
         hyperparameters: a result of `hyperparameters_of`.
         built: the same for the current call.
     """
 
     def __init__(self) -> None:
-        self.world_size = 0
+        self.world_size = self.seed = 0
         self.hyperparameters: dict[str, str] = {}
         self.built: dict[str, str] = {}
+
+    def offer_seed(self, store: Store) -> None:
+        """Put the seed into the store of a generation, if it is known to be that of the state."""
+        if self.hyperparameters:
+            store.compare_set(_SEED_KEY, "", str(self.seed))  # `set` would not wait for the store
+
+    def fetch_seed(self, store: Store) -> None:
+        """Take an offered seed, because a new node may not have the checkpoints. Does not wait."""
+        if not self.hyperparameters and store.check([_SEED_KEY]):
+            self.seed = int(store.get(_SEED_KEY))
 
     def describe_changes(self, *, is_new_setting: bool) -> str:
         """Return a line about the hyperparameters that differ from the first ones, or "".
@@ -67,12 +84,13 @@ class FirstCall(Replicated):
 
     def state_dict(self) -> dict[str, Any]:
         # A flat dictionary is cheap in each commit, and a checkpoint stores it as it is.
-        return {"world_size": self.world_size, **self.hyperparameters}
+        return {"world_size": self.world_size, "seed": self.seed, **self.hyperparameters}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         _check_classes(state, self.built)
-        self.world_size = state["world_size"]
-        self.hyperparameters = {name: its for name, its in state.items() if name != "world_size"}
+        rest = dict(state)
+        self.world_size, self.seed = rest.pop("world_size"), rest.pop("seed")
+        self.hyperparameters = rest
 
 
 def _check_classes(first: Mapping[str, str], built: Mapping[str, str]) -> None:

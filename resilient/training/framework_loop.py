@@ -12,7 +12,6 @@ from resilient.errors import ConfigError
 from resilient.state.settings import differences
 from resilient.training.call import TrainCall
 from resilient.training.sections import Section
-from resilient.training.steps import EPOCH_TIMEOUT_S
 
 
 def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any]) -> None:
@@ -89,7 +88,7 @@ class FrameworkLoop:
         self._call.monitors.verify()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
-        return self._steps.sections.begin(name, EPOCH_TIMEOUT_S, may_write=may_write)
+        return self._steps.sections.begin(name, may_write=may_write)
 
     def end_batches(self) -> None:
         self._steps.end_batches()

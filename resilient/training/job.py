@@ -63,7 +63,8 @@ class Job:
         """Number of committed steps, which is also the index of the step in progress.
 
         Before the call of `protect`, it is the step from which the job continues. In the code
-        after the batches of an epoch, it includes the last step of this epoch.
+        after the batches of an epoch, it includes the last step of this epoch. If the job continues
+        within an epoch, the code before the batches gets the step of the next batch, too.
         """
         return self._call.step
 
@@ -255,6 +256,7 @@ class Job:
         plain objects, and any object with `state_dict()` and `load_state_dict()`. Each object needs
         a name, as in `job.protect(model=model, optimizer=optimizer, loader=loader)`. Call this
         method once, directly before the training loop. None is ignored, such as an unused scaler.
+        The modules and the optimizers inside a plain object are restored, too.
 
         At the beginning of a job, the call makes all replicas of the state equal. After a fault, it
         gives all ranks the state from which the job continues. Each rank gets its own small state,
@@ -315,8 +317,8 @@ class Job:
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.
-            timeout_s: seconds without progress after which a rank counts as hanging. The default is
-                300.
+            timeout_s: seconds without progress after which a rank counts as hanging. It takes the
+                place of `--hang-timeout`, and of the timeout of the process group.
         """
         return self._call.steps.section(name, timeout_s)
 
@@ -338,8 +340,8 @@ class Job:
             num_steps: number of steps between two calls.
             call: function without arguments.
             name: name in the report. By default, it is the name of the function.
-            timeout_s: seconds without progress after which a rank counts as hanging. The default is
-                300.
+            timeout_s: seconds without progress after which a rank counts as hanging. It takes the
+                place of `--hang-timeout`, and of the timeout of the process group.
 
         Raises:
             ConfigError: `protect` was already called.

@@ -10,8 +10,9 @@ import math
 import os
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
@@ -29,7 +30,7 @@ from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError
 from resilient.state.fingerprint import checksums_of
-from resilient.state.marks import MAX_COMPARED, OPAQUE, attributes_of, mark_of
+from resilient.state.marks import MAX_COMPARED, attributes_of, mark_of
 from resilient.state.objects import Fields, Replicated
 from resilient.state.rng import RandomState
 from resilient.state.values import is_generator
@@ -38,6 +39,7 @@ from resilient.torch_private.tensors import is_dtensor
 NUM_COLUMNS = 7
 """The sketch of a tensor has its norm, and the sums of so many columns."""
 
+_WITHOUT_STATE = (type, ModuleType, FunctionType, MethodType, DataLoader)
 _TF32_EPSILON = 2.0**-10
 _inputs: dict[int, list[int]] = {}
 """The checksum of each input row since the last record, by the id of a protected module."""
@@ -151,6 +153,8 @@ class Recorder:
         """Yield the name, the role, the group and the content of each value."""
         names: dict[Tensor, str] = {}
         param: Tensor
+        named = {id(its) for module in self._modules for _, its in _tensors_of("", module)}
+        named.update(id(its.param_groups) for its in self.optimizers)  # a wrapper has the same list
         for name, value in self._objects.items():
             if isinstance(value, nn.Module):
                 for path, param in value.named_parameters(name):
@@ -170,7 +174,7 @@ class Recorder:
                     for path, its in _parts(name, state):
                         yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, its
             elif not isinstance(value, (Fields, Replicated)):  # those belong to the runtime
-                yield from _values_of_object(name, value)
+                yield from _values_of_object(name, value, named)
         for param, path in names.items():
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param
@@ -206,32 +210,54 @@ def _note_precision(layer: nn.Module | None, args: Any, output: Any) -> None:
         _epsilons.add(_TF32_EPSILON if is_tf32 else torch.finfo(dtype).eps)
 
 
-def _values_of_object(name: str, value: Any) -> Iterator[tuple[str, Role, str, Any]]:
+def _tensors_of(path: str, module: nn.Module) -> list[tuple[str, Tensor]]:
+    return [*module.named_parameters(path), *module.named_buffers(path)]
+
+
+def _values_of_object(
+    name: str, value: Any, named: Container[int]
+) -> Iterator[tuple[str, Role, str, Any]]:
     """Yield the same as `Recorder._values`, for an object that is no module and no optimizer."""
-    for path, its in _parts(name, value):
+    for path, its in _parts(name, value, named):
         if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
             yield path, Role.ARRAY, f"the arrays of {name}", its
         else:
             yield path, Role.OBJECT, path, its
 
 
-def _parts(path: str, value: Any, depth: int = 6) -> Iterator[tuple[str, Any]]:
+def _parts(
+    path: str, value: Any, named: Container[int] = (), depth: int = 6
+) -> Iterator[tuple[str, Any]]:
     """Yield the numbers, strings and tensors in an object, each with its path. Large containers
-    are left out, because they are data."""
+    are left out, because they are data.
+
+    Args:
+        named: the ids of the tensors and the parameter groups that are recorded under other names.
+    """
     if isinstance(value, (numpy.ndarray, numpy.generic)) and value.dtype.kind in "biuf":
         if value.size <= 1 << 20:
             yield path, torch.tensor(numpy.array(value, dtype=float))
     elif value is None or isinstance(value, (Tensor, int, float, str)):
         yield path, value
-    elif depth and not isinstance(value, OPAQUE):
-        if hasattr(value, "state_dict"):
-            value = value.state_dict()
-        if isinstance(value, (list, tuple, deque)):
-            value = dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
-        parts = value if isinstance(value, dict) else attributes_of(value)
-        for key, part in parts.items() if len(parts) <= MAX_COMPARED else ():
-            if not str(key).startswith("_"):
-                yield from _parts(f"{path}.{key}", part, depth - 1)
+    elif isinstance(value, nn.Module):
+        yield from (pair for pair in _tensors_of(path, value) if id(pair[1]) not in named)
+    elif isinstance(value, Optimizer):
+        if id(value.param_groups) not in named:
+            params = (param for group in value.param_groups for param in group["params"])
+            yield from _parts(f"{path}.state", [value.state.get(param) for param in params])
+    elif depth and not isinstance(value, _WITHOUT_STATE):
+        for key, part in _public_parts(value).items():
+            yield from _parts(f"{path}.{key}", part, named, depth - 1)
+
+
+def _public_parts(value: Any) -> dict[Any, Any]:
+    if hasattr(value, "state_dict"):
+        value = value.state_dict()
+    if isinstance(value, (list, tuple, deque)):
+        value = dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
+    parts = value if isinstance(value, dict) else attributes_of(value)
+    items = parts.items() if len(parts) <= MAX_COMPARED else ()
+    return {key: part for key, part in items if not str(key).startswith("_")}
 
 
 def _digest(role: Role, group: str, value: Any) -> Digest:

@@ -24,7 +24,7 @@ from torch import nn
 from resilient.devices.generation import GenerationContext
 from resilient.state.gather import gather_words
 from resilient.training.context import ProcessContext
-from resilient.training.steps import EPOCH_TIMEOUT_S, StepPhase, Steps
+from resilient.training.steps import StepPhase, Steps
 
 
 class Result:
@@ -126,7 +126,7 @@ class Result:
             return
         has_result = [[int(self._protected.has_result)]]
         if [1] in (gather_words(has_result[0], None) if self._has_peers else has_result):
-            with self._steps.sections.begin("the result", EPOCH_TIMEOUT_S) as section:
+            with self._steps.sections.begin("the result") as section:
                 section.end()
 
     def close(self) -> None:

@@ -132,7 +132,9 @@ class Sections:
         """Whether this rank is in a section or in a task."""
         return self._context.page.read().activity is Activity.SECTION
 
-    def begin(self, name: str, timeout_s: float | None, *, may_write: bool = True) -> Section:
+    def begin(
+        self, name: str, timeout_s: float | None = None, *, may_write: bool = True
+    ) -> Section:
         """Begin a section; see `Section`."""
         return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 

@@ -76,10 +76,6 @@ MAX_UNCOMMITTED = 300
 """Number of optimizer steps that are allowed before the first commit, or after the batches of an
 epoch. In reinforcement learning, many optimizer steps can belong to one commit."""
 
-EPOCH_TIMEOUT_S = 1800.0
-"""Seconds after which a rank counts as hanging in the code after the batches of an epoch. This is a
-long time, because the progress of an evaluation cannot be measured."""
-
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
@@ -630,7 +626,7 @@ class Steps:
             return
         self._move(StepPhase.AMENDING)
         self.pending.clear()
-        self._after_batches = self.sections.begin(AFTER_BATCHES, EPOCH_TIMEOUT_S)
+        self._after_batches = self.sections.begin(AFTER_BATCHES)
 
     def _hold(self) -> None:
         """Keep the step that is made from being committed before the end of the epoch."""
@@ -639,9 +635,7 @@ class Steps:
             self._close_step()
         finally:
             self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
-            self._after_batches = self.sections.begin(
-                AFTER_BATCHES, EPOCH_TIMEOUT_S, may_write=False
-            )
+            self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)
         self._protected.hold_step()
 
     def end_epoch(self, advance: Callable[[], None]) -> None:

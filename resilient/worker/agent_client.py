@@ -34,7 +34,7 @@ from resilient.errors import Interrupted
 from resilient.ipc import startup, wire
 from resilient.ipc.page import Page
 from resilient.stderr import say
-from resilient.torch_private import flight_recorder, gloo
+from resilient.torch_private import flight_recorder, gloo, waits
 from resilient.torch_private.process_groups import is_making_group
 
 _ABORT_EVERY_S = 0.003
@@ -76,7 +76,7 @@ class AgentClient:
     """The connection of this worker process to its agent.
 
     Attributes:
-        page: the progress page of the process. Only the training thread writes to it.
+        page: the progress page of the process.
         may_persist: the agent allows checkpoints now.
         has_stop_notice: the node was asked to stop, and waits for the script.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
@@ -215,6 +215,7 @@ class AgentClient:
         """Return whether the connections of the generation are being shut down."""
         return self._aborting
 
+    @waits.reported
     def wait_abort(self, generation: int, timeout_s: float) -> bool:
         """Wait for an abort of the generation. Return False if there is none in this time."""
         if not self.is_aborted(generation):

@@ -21,13 +21,13 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
-from resilient.check.records import Trial
+from resilient.check.records import TRIAL_SEED, Trial
 from resilient.data.loader import arguments_of
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.frameworks import accelerate
 from resilient.state.gather import gather
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
 from resilient.training.build import modules_in
 from resilient.training.epochs import AlreadyReturned
@@ -42,7 +42,7 @@ def divert(trial: Trial, function: Callable[[Any], object], init_process_group: 
         return
     job = PlainJob(trial)
     if trial.is_seeded:
-        set_seed(job.rank)
+        seed_rank(TRIAL_SEED, job.rank)
     accelerate.begin_generation(job.device)
     if init_process_group:
         groups.join_from_environment(job.device)

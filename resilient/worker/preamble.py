@@ -123,6 +123,7 @@ def _replace_init(needs_rank: Callable[[str], None]) -> None:
             return
         needs_rank("the script calls init_process_group")
         _note("RANK")
+        groups.note_timeout(*args, **kwargs)
         groups.join_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 
     groups.rebind_init(groups.init_of_torch, join)

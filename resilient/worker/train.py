@@ -43,7 +43,7 @@ from resilient.control.model import (
     ResumePoint,
     StateCopy,
 )
-from resilient.devices import groups, nccl
+from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
@@ -60,7 +60,6 @@ from resilient.state.marks import ATOMS
 from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected, disk_module
 from resilient.state.rank_state import by_sections, record_of
-from resilient.state.rng import set_seed
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
 from resilient.torch_private.tensors import deterministic_kernels
@@ -72,9 +71,10 @@ from resilient.training.epochs import AlreadyReturned
 from resilient.training.injector import Injector
 from resilient.training.job import Job
 from resilient.training.metrics import MetricsLog
-from resilient.worker import failure, heap, idle_rank_transfer, new_process, preamble
+from resilient.worker import failure, heap, idle_rank_transfer, new_process, preamble, unseeded
 from resilient.worker.agent_client import AgentClient
 from resilient.worker.rehearsal import rehearse
+from resilient.worker.watcher import Watcher
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
@@ -558,6 +558,8 @@ class _Worker:
         # A call of the train function has come to `job.protect`, or only an abort prevented this.
         self._has_entered = False
         self._rank = -1  # in the newest generation
+        self._unseeded = unseeded.find()
+        self._watcher: Watcher  # set by `run`
 
     def run(self, *, is_ready: bool) -> None:
         """Carry out the orders of the agent until the job ends.
@@ -573,6 +575,8 @@ class _Worker:
         taken_over = new_process.continue_order(self._client.handover.state_file, self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
         gloo.freeze_gc_in_forked_children()
+        self._watcher = Watcher(client.page)
+        timeouts.note_default_group()
         self._open(reports=taken_over is None and not is_ready)
         if taken_over is not None:
             self._enter(*taken_over)
@@ -685,6 +689,7 @@ class _Worker:
             if not self._can_start_again:
                 preamble.check(start)
             call = self._join(start, predecessor)
+            call.seed_generators(self._unseeded, start.seed)
             call.fills.begin()
             self._function(call)
             call.finish()
@@ -727,6 +732,7 @@ class _Worker:
         self._prepare_disk(start, predecessor)
         is_new = context.device is None
         device = context.device or self._take_device(start.local_rank)
+        self._watcher.enter(device)
         context.injector.reached("joining", context.step)
         check = functools.partial(context.check, start.generation)
         check()
@@ -735,11 +741,13 @@ class _Worker:
             if taker == start.rank:
                 idle_rank_transfer.take(store, donor, context.protected, check)
         fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
+        context.first_call.offer_seed(store)
         if self._init_process_group:
             groups.join(store, start.rank, start.world_size, device)
             check()
             if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
                 groups.warn_if_not_abortable(device)
+        context.first_call.fetch_seed(store)
         if start.resume_point.step and is_new:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
@@ -806,8 +814,6 @@ class _Worker:
         """Reset the random number generators. If the job begins at step 0, drop the old modules."""
         context = self._context
         if context.first_random_state is None:
-            if context.trial is not None and context.trial.is_seeded and start.generation == 0:
-                set_seed(start.rank)
             context.first_random_state = context.random_state.read()
         else:  # the function may draw random numbers before `job.protect`
             context.random_state.write(context.first_random_state)

@@ -38,6 +38,8 @@ of each that is inside on these nodes (on all, if none is named).
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
+    waiting w0 w1                each has been in one wait for the learned time
+    debugged w0                  it is in a debugger
     stacks 0:load 1:waits:all_reduce 2:stopped
                                  where these ranks are, according to their stacks
     tested n0 n1 !n2             n0 has passed the node test with n1, and has failed it with n2;
@@ -395,6 +397,12 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "finished": _leaving(ev.WorkerFinished),
     "exited": _exited,
     "hung": _hung,
+    "waiting": lambda line, state: ev.WorkersStill(
+        _generation(line, state), tuple(map(parse_worker, line.words)), line.number("step", 0)
+    ),
+    "debugged": lambda line, state: ev.WorkersStill(
+        _generation(line, state), (), debugged=(line.worker(),)
+    ),
     "stacks": _stacks,
     "slow": lambda line, state: ev.WorkerSlow(
         line.worker(),

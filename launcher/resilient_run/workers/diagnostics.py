@@ -14,9 +14,10 @@ from resilient.control.model import ErrorInfo, Fault
 from resilient.report.text import fault_text
 from resilient.stderr import write
 
+STOPPED, TRACED = "T", "t"
 _STATES = {
-    "T": "stopped (SIGSTOP)",
-    "t": "stopped by a debugger",
+    STOPPED: "stopped (SIGSTOP)",
+    TRACED: "stopped by a debugger",
     "D": "waiting in the kernel (disk, network file system or driver)",
     "Z": "ended, but not yet reaped",
 }
@@ -34,8 +35,8 @@ def process_state(pid: int | None) -> str:
 
 
 def is_stopped(pid: int | None) -> bool:
-    """Return whether the process is stopped, so that it cannot run at all."""
-    return process_state(pid) in ("T", "t")
+    """Return whether a signal has stopped the process, so that it cannot run at all."""
+    return process_state(pid) == STOPPED
 
 
 def describe_state(pid: int | None) -> str:

@@ -26,11 +26,12 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.cluster import node
-from resilient.control.cluster.hang_detector import Detector
+from resilient.control.cluster.hang_detector import Detector, LongWork
 from resilient.control.job import hangs
 from resilient.control.job.placement import show
 from resilient.control.job.slow_ranks import WorkSummary
 from resilient.control.model import Member, Plan, ResumeKind, StateCopy, Worker
+from resilient.control.ranks import describe, from_ranks
 from resilient.errors import ConfigError
 from resilient.health.host import num_oom_kills
 from resilient.imports import IMPORTED_AHEAD
@@ -362,6 +363,7 @@ class WorkerPool:
                 store_port=plan.store[1],
                 resume_point=plan.resume_point,
                 first_world_size=plan.first_world_size,
+                seed=plan.seed,
                 environment=environment.of_member(
                     self.options, plan, member, self.roles, self.restart_count
                 ),
@@ -723,7 +725,11 @@ class WorkerPool:
         findings = self.detector.observe(pulses, time.monotonic())
         if findings.pace is not None:
             self._see(findings.pace)
-        if findings.hung is not None and self.options.detect_hangs:
+        if findings.still is not None:
+            self._see(findings.still)
+        if findings.long_work is not None and self.plan is not None:
+            self._say(_long_work_text(findings.long_work, self.plan))
+        if findings.hung is not None:
             self._see(probe.with_stopped(findings.hung, self.processes))
         self._measure_work()
         self.injected.observe(process.page for process in self.processes.values())
@@ -852,4 +858,15 @@ def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
         note=note,
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,
+    )
+
+
+def _long_work_text(work: LongWork, plan: Plan) -> str:
+    ranks = [rank for rank in map(plan.rank_of, work.workers) if rank is not None]
+    who = f"{describe(from_ranks(ranks))} {'has' if len(ranks) == 1 else 'have'}"
+    where = f", now in {work.sight.place}" if work.sight.place else ""
+    return (
+        f"step {work.step}: {who} worked for {work.stall_s:.0f} s without a step{where}. "
+        f"Other ranks wait for up to {work.sight.timeout_s:.0f} s, as with torchrun. "
+        "--hang-timeout sets a limit"
     )

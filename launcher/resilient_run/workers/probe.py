@@ -17,11 +17,16 @@ from resilient.control.model import Worker
 from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 
+SILENT_S = 0.5
+"""The kernel is asked only about a process whose watcher has been silent for this time."""
+
 
 def pulse(process: WorkerProcess) -> Pulse:
     """Return the progress of a worker, for the hang detector."""
     reading = process.page.read()
-    is_in_section = reading.activity == Activity.SECTION
+    sight, state = process.page.sight(), ""
+    if time.monotonic() - sight.looked_s > SILENT_S:
+        state = diagnostics.process_state(process.pid)
     return Pulse(
         process.worker,
         reading.generation,
@@ -32,7 +37,8 @@ def pulse(process: WorkerProcess) -> Pulse:
         section=reading.section,
         section_timeout_s=reading.section_timeout_ns / 1e9,
         ticks=reading.ticks,
-        is_stopped=is_in_section and diagnostics.is_stopped(process.pid),
+        is_stopped=state == diagnostics.STOPPED,
+        sight=sight._replace(is_debugged=True) if state == diagnostics.TRACED else sight,
     )
 
 

@@ -98,7 +98,7 @@ def run_spawned() -> None:
 
 def _watch_preamble(handover: startup.Handover) -> None:
     """Give the script its rank, if it reads it before the train function."""
-    from resilient.worker import preamble
+    from resilient.worker import preamble, unseeded
 
     def wait() -> None:
         from resilient.worker.train import wait_for_rank
@@ -106,6 +106,7 @@ def _watch_preamble(handover: startup.Handover) -> None:
         wait_for_rank()
 
     preamble.begin(handover, OF_A_RANK, wait)
+    unseeded.begin()
 
 
 # ---------------------------------------------------------------- what the agent observes

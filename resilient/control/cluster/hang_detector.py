@@ -1,5 +1,16 @@
 """Detects hangs: finds the workers whose shared-memory page shows no more progress.
 
+**Work is never ended sooner than torch would end it, unless it is certainly stuck.** A rank hangs
+in these cases, whether it is in the set-up, in a step or in a section:
+
+* A signal has stopped its process for the *learned time*.
+* Every rank has been in one wait for the learned time (worker/watcher.py). A node knows only its
+  own ranks, so it reports them, and the leader draws the conclusion (job/stalls.py).
+* Another rank has waited for it as long as the process groups of the script allow.
+* It has made no progress for a time that the user has set.
+
+Nothing hangs while a rank is in a debugger.
+
 Only time that the agent has *observed* counts against a worker. Between two observations, at most
 `QUANTUM_S` is added to the time without progress of each worker, however long the pause was. So if
 the agent itself was suspended or got no CPU time, all deadlines move by this time, and a pause of
@@ -9,14 +20,14 @@ Phillips, Currey, "Lifeguard: Local Health Awareness for More Accurate Failure D
 Lifeguard multiplies its timeouts by a health score, while this module subtracts the lost time
 itself.
 
-If the user gives no hang timeout, the detector learns one. It is a multiple of the usual step time
-and of the longest step of the last hours, between a minimum and a maximum. Sections have their own
-limit. The first step of a generation has its own limit, too. It begins when the workers are told to
-enter the generation, and ends with the first commit.
+The learned time is a multiple of the usual step time and of the longest step of the last hours,
+between a minimum and a maximum. It says nothing about the first step of a generation, which begins
+when the workers are told to enter it, and ends with the first commit. So neither this time nor the
+hang timeout of the user is below `FIRST_STEP_S` there, unless the user has set that limit, too.
 
 After a hang, this first step is the one that has hung. So the ranks with which the hang began are
-*suspects*. They get only a few hang timeouts for the step, and the time that earlier generations
-needed until their first commit, because a new process compiles the model again.
+*suspects*. They get only a few of the user's hang timeouts for the step, and the time that earlier
+generations needed until their first commit, because a new process compiles the model again.
 
 For an unmodified script, progress means that it makes optimizer steps, which are counted as
 *ticks*. Such a script is only watched if the user gave a timeout, and only after the first tick.
@@ -34,11 +45,12 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import IntEnum
+from math import inf
 from operator import attrgetter
 from statistics import median
 from typing import NamedTuple
 
-from resilient.control.events import PaceMeasured, WorkersHung
+from resilient.control.events import PaceMeasured, WorkersHung, WorkersStill
 from resilient.control.model import Worker
 
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
@@ -49,7 +61,10 @@ SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
 NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
 QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
-SECTION_S = 300.0  # the limit of a section without a timeout of its own
+FIRST_STEP_S = 300.0
+TORCH_TIMEOUT_S = 1800.0  # the default of a process group
+REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
+STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
 EPSILON_S = 1e-9
 
 START_S = 600.0
@@ -71,7 +86,8 @@ class Activity(IntEnum):
     PERSISTING = 8  # writes a checkpoint while it waits
 
 
-_ENTERING = (Activity.WAITING, Activity.JOINING, Activity.BUILDING, Activity.RESTORING)
+_OF_THE_RUNTIME = (Activity.JOINING, Activity.RESTORING)
+_ENTERING = (Activity.WAITING, Activity.BUILDING, *_OF_THE_RUNTIME)
 
 
 @dataclass(frozen=True)
@@ -79,17 +95,40 @@ class Limits:
     """How long a worker may make no progress, in seconds.
 
     Attributes:
-        hang_timeout_s: the option of the user. If it is None, the timeout is learned from the step
-            time. An unmodified script is then not watched.
-        first_step_timeout_s: for creating process groups, building the model, restoring and the
-            first step.
+        hang_timeout_s: the option of the user, which holds whatever the ranks do. Without it, an
+            unmodified script is not watched.
+        first_step_timeout_s: the same for creating process groups, building the model, restoring
+            and the first step.
+        is_off: only the timeout of the script's process groups holds, as with torchrun.
         link_retry_s: for how long the network repeats a lost packet. The learned timeout is longer
             by this time, so that a link that comes back costs no recovery.
     """
 
     hang_timeout_s: float | None = None
-    first_step_timeout_s: float = 300.0
+    first_step_timeout_s: float | None = None
+    is_off: bool = False
     link_retry_s: float = 0.0
+
+
+class Sight(NamedTuple):
+    """What the watcher of a worker has seen of its training thread.
+
+    Attributes:
+        looked_s: the time of this look; 0 if there was none yet.
+        waited_s: for how long the thread has been in one wait for other ranks or for its device.
+        timeout_s: how long torch would let it wait.
+        is_debugged: it is in a debugger.
+        place: the innermost line of the script, as "validate (train.py:40)", or "".
+    """
+
+    looked_s: float = 0.0
+    waited_s: float = 0.0
+    timeout_s: float = TORCH_TIMEOUT_S
+    is_debugged: bool = False
+    place: str = ""
+
+
+_UNSEEN = Sight()
 
 
 @dataclass(frozen=True)
@@ -104,7 +143,7 @@ class Pulse:
         commit_s: time of the newest commit; 0 before the first one.
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
-        is_stopped: a signal has stopped the process during a section.
+        is_stopped: a signal has stopped the process.
     """
 
     worker: Worker
@@ -117,13 +156,26 @@ class Pulse:
     section_timeout_s: float = 0.0
     ticks: int = 0
     is_stopped: bool = False
+    sight: Sight = _UNSEEN
+
+
+class LongWork(NamedTuple):
+    """Workers that run code of the script for longer than the learned time. The other attributes
+    are those of the first one."""
+
+    workers: tuple[Worker, ...]
+    step: int
+    stall_s: float
+    sight: Sight
 
 
 class Findings(NamedTuple):
-    """Events for the coordinator; None if there is nothing to report."""
+    """Events for the coordinator, and news for the user; None if there is nothing to report."""
 
     hung: WorkersHung | None = None
     pace: PaceMeasured | None = None
+    still: WorkersStill | None = None
+    long_work: LongWork | None = None
 
 
 @dataclass
@@ -147,6 +199,8 @@ class _Case(NamedTuple):
     Attributes:
         has_own_limit: the worker does something that may take longer than a usual step.
         is_suspect: the worker repeats the step in which its rank began a hang.
+        waited_s: the part of this time that it has spent in its current wait.
+        learned_s: the learned time, if no limit of the user takes its place.
     """
 
     pulse: Pulse
@@ -154,6 +208,8 @@ class _Case(NamedTuple):
     limit_s: float
     has_own_limit: bool
     is_suspect: bool = False
+    waited_s: float = 0.0
+    learned_s: float = inf
 
 
 def learned_timeout_s(usual_step_s: float, longest_step_s: float) -> float:
@@ -172,9 +228,10 @@ class Detector:
 
     def __init__(self, limits: Limits) -> None:
         self.limits = limits
+        self._first_step_s = limits.first_step_timeout_s or FIRST_STEP_S
         # At most a quarter of the shortest timeout, so that a single pause cannot exceed the
         # timeout alone.
-        shortest = min(limits.hang_timeout_s or FLOOR_S, limits.first_step_timeout_s)
+        shortest = min(limits.hang_timeout_s or FLOOR_S, self._first_step_s)
         self._quantum_s = min(QUANTUM_S, shortest / 4)
         self._members: frozenset[Worker] = frozenset()
         self._suspects: frozenset[Worker] = frozenset()
@@ -191,6 +248,8 @@ class Detector:
         self._period_began_s: float | None = None
         self._reported_pace_s: float | None = None
         self._suspected = False  # the last generation ended because of a suspected hang
+        self._reported_still: tuple[object, float] = None, 0.0  # which workers, and when
+        self._longest_work_s = 0.0  # of those that the user was told of
 
     # ------------------------------------------------------------ what is watched
 
@@ -243,11 +302,11 @@ class Detector:
 
     @property
     def step_timeout_s(self) -> float:
-        """How long a step after the first one may take now."""
+        """The learned time for a step after the first one, or the hang timeout of the user."""
         if self.limits.hang_timeout_s is not None:
             return self.limits.hang_timeout_s
         if not self._recent:  # no step has been measured yet
-            return max(FLOOR_S, self.limits.first_step_timeout_s)
+            return max(FLOOR_S, self._first_step_s)
         learned_s = learned_timeout_s(median(self._recent), max(self._longest))
         return min(learned_s + self.limits.link_retry_s, CEILING_S)
 
@@ -261,6 +320,8 @@ class Detector:
                 same hang is reported again only when the limit has passed once more.
             pace: the usual step time, when it is first known or has changed by more than a factor
                 of two.
+            still: the workers that stand still. They are reported again every `REPEAT_S`.
+            long_work: work that takes twice as long as any that was reported before.
         """
         gap_s = 0.0 if self._last_s is None else max(0.0, now_s - self._last_s)
         counted_s = min(gap_s, self._quantum_s)
@@ -270,14 +331,18 @@ class Detector:
         if gap_s > counted_s:
             for known in self._watched.values():
                 known.is_unusual = True
-        cases = []
-        members = (pulse for pulse in pulses if pulse.worker in self._members)
-        for pulse in sorted(members, key=attrgetter("worker")):
+        pulses = sorted(pulses, key=attrgetter("worker"))
+        # This also matters after an abort, because such a rank does not leave its generation.
+        debugged = tuple(pulse.worker for pulse in pulses if pulse.sight.is_debugged)
+        members = [pulse for pulse in pulses if pulse.worker in self._members]
+        for pulse in members:
             self._take(pulse, now_s, counted_s)
-            case = self._case(pulse)
-            if case is not None:
-                cases.append(case)
-        return Findings(self._verdict(cases, now_s), self._pace())
+        if not self._members.isdisjoint(debugged):
+            for known in self._watched.values():
+                known.moved_at_s, known.is_unusual = self._observed_s, True
+        cases = [case for pulse in members if (case := self._case(pulse, now_s))]
+        still = self._still(cases, debugged, now_s)
+        return Findings(self._verdict(cases, now_s), self._pace(), still, self._long_work(cases))
 
     def _take(self, pulse: Pulse, now_s: float, counted_s: float) -> None:
         """Note whether the worker has made progress since the last reading, and how long its step
@@ -322,8 +387,10 @@ class Detector:
     def _learn(self, usual_s: float, longest_s: float) -> None:
         """Add a measured step time."""
         self._suspected = False
+        # Otherwise a long evaluation in the loop would delay the reaction to each real hang.
+        if longest_s <= self.step_timeout_s:
+            self._longest[0] = max(self._longest[0], longest_s)
         self._recent.append(usual_s)
-        self._longest[0] = max(self._longest[0], longest_s)
 
     def _turn_period(self, now_s: float) -> None:
         """Begin a new period when the current one is over, and keep only the previous one."""
@@ -337,42 +404,72 @@ class Detector:
         """Return whether the worker has committed a step in this generation."""
         return pulse.generation == self._generation and pulse.commit_s >= self._started_s
 
-    def _case(self, pulse: Pulse) -> _Case | None:
+    def _case(self, pulse: Pulse, now_s: float) -> _Case | None:
         """Return the time that this worker has made no progress, and its limit. Return None if the
         worker is not watched."""
-        step_limit_s = self.step_timeout_s
         stall_s = self._observed_s - self._watched[pulse.worker].moved_at_s
-        if not self._managed:
-            if self.limits.hang_timeout_s is None or pulse.ticks == 0:
-                return None
-            return _Case(pulse, stall_s, step_limit_s, False)
-        if self._closing:
-            if pulse.activity not in (Activity.FINISHED, Activity.PERSISTING):
-                return None
-            return _Case(pulse, stall_s, self.limits.first_step_timeout_s, False)
-        entered = pulse.generation == self._generation
-        if entered and pulse.activity in (Activity.FINISHED, Activity.PERSISTING):
+        if (case := self._with_set_limit(pulse, stall_s)) is None:
             return None
-        first_step_limit_s = max(self.limits.first_step_timeout_s, step_limit_s)
-        if not entered and pulse.activity is Activity.STARTING:
-            # The script starts again in a new process.
-            return _Case(pulse, stall_s, max(first_step_limit_s, START_S), True)
-        if not entered or pulse.activity in _ENTERING:
-            # The worker was told to enter the generation, and does not train yet.
-            return _Case(pulse, stall_s, first_step_limit_s, True)
-        if pulse.activity is Activity.SECTION:
-            section_limit_s = pulse.section_timeout_s or max(SECTION_S, step_limit_s)
-            # An evaluation may take long. But a process that a signal has stopped does not
-            # evaluate.
-            return _Case(
-                pulse, stall_s, step_limit_s if pulse.is_stopped else section_limit_s, True
-            )
+        if self.limits.is_off:
+            case = _Case(pulse, stall_s, inf, False)
+        elif pulse.is_stopped and not self._closing:
+            return case._replace(limit_s=min(case.limit_s, self.step_timeout_s))
+        return case if case.limit_s < inf else self._with_timeout_of_script(pulse, stall_s, now_s)
+
+    def _with_timeout_of_script(self, pulse: Pulse, stall_s: float, now_s: float) -> _Case:
+        """Return the case of a worker for which the user has set no limit."""
+        sight = pulse.sight
+        learned_s, timeout_s = self.step_timeout_s, max(sight.timeout_s, self.step_timeout_s)
         if not self._has_stepped(pulse):
-            if pulse.worker in self._suspects and (self._longest_start_s or self._recent):
-                limit_s = SUSPECT_TIMEOUTS * step_limit_s + self._longest_start_s
-                return _Case(pulse, stall_s, min(limit_s, first_step_limit_s), True, True)
-            return _Case(pulse, stall_s, first_step_limit_s, True)
-        return _Case(pulse, stall_s, step_limit_s, False)
+            # After a fault, the survivors also wait for a new process to start and to compile.
+            learned_s = max(learned_s, self._first_step_s)
+            start_s = START_S if pulse.activity is Activity.JOINING else self._longest_start_s
+            timeout_s = max(sight.timeout_s, FLOOR_S) + start_s
+        timeout_s = max(timeout_s, pulse.section_timeout_s)
+        unseen_s = min(stall_s, now_s - sight.looked_s) if sight.looked_s else 0.0
+        waited_s = min(stall_s, sight.waited_s) if unseen_s < STALE_S else 0.0
+        # A wait that holds the GIL cannot be seen, and must not last for ever. Neither must the
+        # code of the runtime, which may block on the checkpoint directory.
+        blocked_s = stall_s if pulse.activity in _OF_THE_RUNTIME else unseen_s
+        is_over = waited_s >= timeout_s or blocked_s >= max(timeout_s, TORCH_TIMEOUT_S)
+        learned_s = inf if self.limits.is_off else learned_s
+        return _Case(
+            pulse, stall_s, timeout_s if is_over else inf, False, False, waited_s, learned_s
+        )
+
+    def _with_set_limit(self, pulse: Pulse, stall_s: float) -> _Case | None:
+        """Return the case with the limit that holds whatever the worker does. It is infinite if the
+        worker may run code of the script, and the user has set none."""
+        hang_s = self.limits.hang_timeout_s
+        if not self._managed:
+            return _Case(pulse, stall_s, hang_s, False) if hang_s and pulse.ticks else None
+        is_done = pulse.activity in (Activity.FINISHED, Activity.PERSISTING)
+        if self._closing:
+            return _Case(pulse, stall_s, self._first_step_s, False) if is_done else None
+        entered = pulse.generation == self._generation
+        if entered and is_done:
+            return None
+        if entered and pulse.activity is Activity.SECTION and pulse.section_timeout_s:
+            return _Case(pulse, stall_s, pulse.section_timeout_s, True)
+        if self._has_stepped(pulse):
+            return _Case(pulse, stall_s, hang_s or inf, False)
+        return self._with_first_limit(pulse, stall_s)
+
+    def _with_first_limit(self, pulse: Pulse, stall_s: float) -> _Case:
+        """Return the same for a worker that has not committed a step in this generation."""
+        hang_s, entered = self.limits.hang_timeout_s, pulse.generation == self._generation
+        limit_s = max(self._first_step_s, self.step_timeout_s)
+        if not entered and pulse.activity is not Activity.STARTING:
+            return _Case(pulse, stall_s, limit_s, True)  # it only has to read its order
+        if not hang_s and not self.limits.first_step_timeout_s:
+            return _Case(pulse, stall_s, inf, False)
+        if not entered:  # the script starts again in a new process
+            return _Case(pulse, stall_s, max(limit_s, START_S), True)
+        repeats = pulse.worker in self._suspects and pulse.activity not in _ENTERING
+        if hang_s and repeats and (self._longest_start_s or self._recent):
+            limit_s = min(limit_s, SUSPECT_TIMEOUTS * hang_s + self._longest_start_s)
+            return _Case(pulse, stall_s, limit_s, True, True)
+        return _Case(pulse, stall_s, limit_s, True)
 
     # ------------------------------------------------------------ findings
 
@@ -396,6 +493,36 @@ class Detector:
             age_s=now_s - began_s,
             note="; ".join(_describe(c, self._generation) for c in hung),
         )
+
+    def _still(
+        self, cases: list[_Case], debugged: tuple[Worker, ...], now_s: float
+    ) -> WorkersStill | None:
+        """Return the workers that stand still, if they have changed or a report is due."""
+        waiting = [case for case in cases if case.waited_s >= case.learned_s - EPSILON_S]
+        if len(waiting) < len(cases):  # then the leader could draw no conclusion
+            waiting = []
+        workers = tuple(case.pulse.worker for case in waiting)
+        before, reported_s = self._reported_still
+        if (workers, debugged) == before and now_s < reported_s + REPEAT_S:
+            return None
+        self._reported_still = (workers, debugged), now_s
+        if not workers and not debugged:
+            return None
+        self._suspected |= bool(workers)
+        step = min((case.pulse.step for case in waiting), default=0)
+        age_s = min((case.waited_s for case in waiting), default=0.0)
+        return WorkersStill(self._generation, workers, step, age_s, debugged)
+
+    def _long_work(self, cases: list[_Case]) -> LongWork | None:
+        working = [case for case in cases if case.waited_s < case.learned_s / 2 <= case.stall_s]
+        for case in working:
+            if case.stall_s >= max(case.learned_s, 2 * self._longest_work_s):
+                self._longest_work_s, sight = case.stall_s, case.pulse.sight
+                there = (
+                    its.pulse.worker for its in working if its.pulse.sight.place == sight.place
+                )
+                return LongWork(tuple(there), case.pulse.step, case.stall_s, sight)
+        return None
 
     def _pace(self) -> PaceMeasured | None:
         """Return the usual step time if it is new or has changed much."""
@@ -449,5 +576,5 @@ def _describe(case: _Case, generation: int) -> str:
         what = "has not entered the train function yet"
     return (
         f"worker {pulse.worker.node}/{pulse.worker.number}: step {pulse.step}, {what}, "
-        f"no progress for {case.stall_s:.1f} s (limit {case.limit_s:g} s)"
-    )
+        f"no progress for {case.stall_s:.1f} s"
+    ) + (f" (limit {case.limit_s:g} s)" if case.limit_s < inf else "")

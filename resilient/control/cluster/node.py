@@ -70,7 +70,7 @@ GATHER_PER_NODE_S = 100e-6
 """The longest time that the report of a rank waits for those of the other ranks on its node, for
 each other node of the plan. With 1,000 nodes, this is 0.1 s."""
 
-_ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.TimePassed, ev.ReleaseRequested)
+_ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.WorkersStill, ev.TimePassed, ev.ReleaseRequested)
 """Events that are sent once. Losing one does not change any decision, or its source repeats it."""
 
 _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)

@@ -79,7 +79,7 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.events import Decision, Event
-from resilient.control.job import inspection, invariants, machines, records, slow_remedies
+from resilient.control.job import inspection, invariants, machines, records, slow_remedies, stalls
 from resilient.control.job.draft import DecisionDraft, describe_status, without
 from resilient.control.job.ending import note_written
 from resilient.control.job.membership import excluded_ranks
@@ -754,6 +754,9 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     generation."""
     if not draft.state.is_current(event.generation) or not event.workers:
         return
+    if stalls.is_debugged(draft):
+        draft.why("a rank is in a debugger")
+        return
     roster = draft.state.roster
     draft.know(event.step)
     if _is_beyond_resume_point(draft, event.step):
@@ -769,6 +772,12 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     if stopped and stopped != inside:
         kill_hung(draft, stopped, "stopped")
     abort(draft, "no progress during the hang timeout")
+
+
+def _still(draft: DecisionDraft, event: ev.WorkersStill) -> None:
+    hung = stalls.note(draft, event)
+    if hung is not None and draft.state.phase is not Phase.STOPPING:
+        _hung(draft, hung)
 
 
 def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
@@ -858,6 +867,8 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _exited_forming, _exited,   _exited,      _exited,      _exited,      _exited_closed),
     ev.WorkersHung: _row(
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
+    ev.WorkersStill: _row(
+        _no,          _still,       _still,       _no,          _still,       _no),
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
     ev.WorkMeasured: _always(_no),

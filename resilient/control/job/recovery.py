@@ -607,7 +607,8 @@ def _next_plan(
     if store is None:
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
     is_full = is_too_full_to_recover(state.root_cause)
-    plan = Plan(generation, (), store, resume_point, in_new_processes=is_full)
+    seed = last.seed or round(1e9 * now_s)  # the nanoseconds of a clock are random enough for this
+    plan = Plan(generation, (), store, resume_point, in_new_processes=is_full, seed=seed)
     plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))
     if state.parallel is not None:
         return _with_mesh(state, chosen, plan)

@@ -21,6 +21,7 @@ from resilient.control.job import (
     recovery,
     script,
     slow_remedies,
+    stalls,
     waits,
 )
 from resilient.control.job.draft import DecisionDraft
@@ -200,6 +201,9 @@ def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
     more time once, unless the job must end now.
     """
     state, config = draft.state, draft.state.config
+    if stalls.is_debugged(draft):
+        draft.wait(WaitKind.LEAVE, "a rank to leave its debugger", config.interrupt_timeout_s)
+        return
     may_extend = state.waits_for(WaitKind.LEAVE) and not draft.drain_is_over
     may_extend = may_extend and draft.now_s < ending.leave_by_s(state)
     if may_extend and state.committed_step > 0 and not is_held_outside(state):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -12,6 +13,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 
 from resilient import cli
 from resilient.control.model import ResumeKind, ResumePoint
+from resilient.state.nested import with_nested
 from resilient.state.protect import Protected
 
 
@@ -71,6 +73,20 @@ def test_the_newest_step_loads_into_a_new_module(checkpoints, tmp_path, capsys) 
     assert export(directory / "step-00000001", tmp_path / "old.pth", "--object=model") == 0
     older = torch.load(tmp_path / "old.pth", weights_only=True)
     assert older["norm.num_batches_tracked"] == 1
+
+
+def test_a_module_is_found_by_the_name_of_its_plain_object(tmp_path) -> None:
+    net, directory, out = Net(), str(tmp_path / "checkpoints"), tmp_path / "model.pt"
+    ema = SimpleNamespace(source=nn.Sequential(net), module=Net())
+    objects = with_nested({"model": net, "ema": ema}, lambda value: value)
+    assert list(objects) == ["model", "ema", "ema/module"]
+    state = Protected(checkpoint_directory=directory)
+    state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
+    state.commit(1)
+    state.persist(1, directory)
+    for options, module in ((), net), (("--object=ema",), ema.module):
+        assert export(directory, out, *options) == 0
+        assert_same(torch.load(out, weights_only=True), module.state_dict())
 
 
 def test_safetensors(checkpoints, tmp_path) -> None:

@@ -20,6 +20,7 @@ def recorded(directory, change):
     model = torch.nn.Linear(300, 300)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     meter = SimpleNamespace(losses=[1.0, float("inf")], counts=numpy.zeros(3), name="a")
+    meter.model, meter.optimizer, meter.average = model, optimizer, torch.nn.Linear(2, 2)
     objects = {"model": model, "optimizer": optimizer, "meter": meter}
     recorder = Recorder(Trial(1, directory=str(directory)), objects, "0-0", lambda: 0)
     recorder.begin(0, 1, is_exact=False, has_mesh=False)
@@ -40,5 +41,7 @@ def test_each_change_is_found_under_its_name(tmp_path):
     assert not list(gaps(first, recorded(tmp_path / "same", lambda *_: None), Demand()))
     names = [gap.name for gap in gaps(first, recorded(tmp_path / "other", change), Demand())]
     assert names == ["model.weight", "meter.counts", "meter.losses.1", "meter.name"]
+    inner = recorded(tmp_path / "inner", lambda _, meter: meter.average.bias.data.add_(1))
+    assert [gap.name for gap in gaps(first, inner, Demand())] == ["meter.average.bias"]
     assert first.steps[0][0].num_samples == 4
     assert (tmp_path / "first" / "0-0.jsonl").stat().st_size < 5000

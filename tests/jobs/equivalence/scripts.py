@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import functools
 import random
 
@@ -387,6 +388,62 @@ def backbone_that_thaws(job):
             optimizer.add_param_group({"params": backbone.parameters(), "lr": 0.002})
 
     return fit(job, model, optimizer=optimizer, before_epoch=thaw)
+
+
+@row("rank=0,step=17")
+def parameters_that_join_and_leave_a_group(job):
+    model = DDP(net())
+    optimizer = adam(model.module[-1])
+
+    def thaw(epoch):
+        if epoch == 1:
+            model.zero_grad()
+            optimizer.param_groups[0]["params"].extend(model.module[0].parameters())
+            del optimizer.param_groups[0]["params"][0]
+
+    return fit(job, model, optimizer=optimizer, before_epoch=thaw)
+
+
+class Learner:
+    """A plain object with the model, its optimizer, and an average of its weights."""
+
+    def __init__(self, *, is_sharded: bool) -> None:
+        model = net()
+        average = copy.deepcopy(model).requires_grad_(False)
+        self.model = sharded(model) if is_sharded else DDP(model)
+        self.averages = [sharded(average) if is_sharded else average]
+        self.optimizer, self.count = adam(model), 0
+
+    def update(self, rate: float) -> None:
+        self.optimizer.param_groups[0]["lr"] = rate
+        update(self.optimizer)
+        self.count += 1
+        for own, its in zip(self.averages[0].parameters(), self.model.parameters(), strict=True):
+            own.lerp_(its.detach(), 1 / self.count)
+
+
+def fit_learner(job, *, is_sharded):
+    """The rate follows a counter that begins at `job.step` in each epoch."""
+    torch.manual_seed(0)
+    learner, loader = Learner(is_sharded=is_sharded), job.loader(Points(), 4)
+    job.protect(learner=learner, loader=loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        num_updates = job.step or learner.count  # the original has no `job.step`
+        for batch in loader:
+            loss_of(learner.model, batch).backward()
+            num_updates += 1
+            learner.update(0.02 / num_updates)
+    return {"model": learner.model, "optimizer": learner.optimizer, "mean": learner.averages[0]}
+
+
+@row("rank=0,step=17", is_quick=True)
+def modules_in_a_plain_object(job):
+    return fit_learner(job, is_sharded=False)
+
+
+@row("rank=1,step=17")
+def sharded_modules_in_a_plain_object(job):
+    return fit_learner(job, is_sharded=True)
 
 
 class Router(nn.Module):

@@ -184,7 +184,7 @@ def test_only_its_own_option_shortens_the_first_step(script: Path, text: str) ->
     """A replacement may have to compile, whatever a step may take."""
     logs = str(script.parent / "logs")
     options = cli.parse(["--hang-timeout", text, "--log-dir", logs, "script.py"])
-    assert options.limits.first_step_timeout_s == 300
+    assert options.limits.first_step_timeout_s is None
     assert options.config.start_timeout_s == 600
 
 

@@ -76,7 +76,7 @@ def code_before_the_batches(job, model, optimizer, loader):
             for x in loader:
                 assert torch.equal(x, example)
                 break
-        first_step, size, is_warm = stats.num_steps, random.randrange(2, 7), job.step > 4
+        first_step, size, is_warm = stats.num_steps, random.randrange(2, 7), stats.num_steps > 4
         noise = torch.randperm(24).view(6, 4)
         if epoch:
             scheduler.step()

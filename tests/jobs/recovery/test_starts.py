@@ -373,7 +373,7 @@ def test_a_checkpoint_is_written_again_after_a_section_of_its_step(launcher, tmp
         lambda: [*checkpoint_reader.complete_versions(directory)] == [(5, 1)], "it", run._seen
     )
     for shard in range(2):
-        (group,), _ = checkpoint_reader.load(directory, 5, shard).tree["optimizer"][0]
+        (group,), *_ = checkpoint_reader.load(directory, 5, shard).tree["optimizer"][0]
         assert group["lr"] == 0.5
 
 
@@ -419,3 +419,33 @@ def test_the_last_checkpoint_has_the_last_step_whatever_the_script_does_next(lau
         assert saved.parameters["model.weight"] == weight
         assert saved.states["optimizer.state.0.momentum_buffer"] == momentum
     assert "head is new; of_head is new" in run.stderr, run.stderr
+
+
+RATE_OF_STEP = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    loader = job.loader(torch.ones(4, 1), 1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(1):
+        print("from", job.step)
+        optimizer.param_groups[0]["lr"] = 1 / (1 + job.step)
+        for x in loader:
+            print(optimizer.param_groups[0]["lr"])
+            if job.step == 1:
+                job.stop()
+            model(x).backward()
+            optimizer.step()
+
+main()
+"""
+
+
+@pytest.mark.cpu_only
+def test_a_rate_that_follows_from_the_newer_step_is_no_new_setting(launch, shared_script, tmp_path):
+    script, disk = shared_script(RATE_OF_STEP), f"--checkpoint-dir={tmp_path / 'disk'}"
+    outputs = [launch(disk, script=script, num_ranks=1).wait().stdout for _ in range(2)]
+    assert outputs == ["from 0\n1.0\n1.0\n", "from 2\n1.0\n1.0\n"]

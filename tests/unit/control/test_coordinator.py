@@ -54,6 +54,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkerFinished(W0, 0, 5, LIVE),
         ev.WorkerExited(W0, -9, 5),
         ev.WorkersHung(0, (W0, W1), 5, 0.0),
+        ev.WorkersStill(0, (W0, W1), 5, 30.0),
         ev.StacksRead(0, (RankStack(0, "load", "data.py:7"),)),
         ev.WorkMeasured("n0", 0, (ev.RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0),)),
         ev.WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from resilient.control.cluster import hang_detector as d
+from resilient.control.job import stalls
 from resilient.control.model import Worker
 
 A, B = Worker("n0", 0), Worker("n0", 1)
@@ -22,6 +23,11 @@ class Bench:
         self.generation = 0
         self.pulses = {w: d.Pulse(w, -1, 0, d.Activity.STARTING, self.now_s) for w in workers}
         self.paces: list[float] = []
+        self.stills: list[tuple[float, d.WorkersStill]] = []  # each after its time
+        self.long_works: list[d.LongWork] = []
+        self.timeout_s = d.TORCH_TIMEOUT_S
+        self.waiting: tuple[Worker, ...] = ()  # they are in one wait since their last progress
+        self.debugged: tuple[Worker, ...] = ()
         self.detector.watch(0, workers, self.now_s, managed=managed)
 
     def set(self, worker: Worker, **changes: object) -> None:
@@ -38,10 +44,23 @@ class Bench:
             self.set(worker, step=pulse.step + 1, commit_s=self.now_s)
 
     def look(self) -> d.WorkersHung | None:
-        found = self.detector.observe(self.pulses.values(), self.now_s)
+        found = self.detector.observe(map(self._watched, self.pulses.values()), self.now_s)
+        self.stills += [(self.now_s, found.still)] if found.still else []
+        self.long_works += [found.long_work] if found.long_work else []
         if found.pace:
             self.paces.append(found.pace.usual_step_s)
         return found.hung
+
+    def _watched(self, pulse: d.Pulse) -> d.Pulse:
+        """Return the pulse with a new sight, unless the test has set one."""
+        waited_s = (self.now_s - pulse.progress_s) * (pulse.worker in self.waiting)
+        sight = d.Sight(self.now_s, waited_s, self.timeout_s, pulse.worker in self.debugged)
+        return pulse if pulse.sight.looked_s else replace(pulse, sight=sight)
+
+    def stand_still(self, seconds: float) -> bool:
+        """Let all workers wait for so long. Return whether this is reported."""
+        self.waiting, self.stills = tuple(self.pulses), []
+        return self.wait(seconds) is not None or bool(self.stills)
 
     def wait(self, seconds: float) -> d.WorkersHung | None:
         """Polls for so long; the first verdict ends it."""
@@ -78,13 +97,79 @@ def test_a_standstill_is_found_at_the_learned_timeout_and_names_everybody() -> N
     bench.enter(A, B)
     bench.train(A, B, num_steps=8, step_s=2.0)
     began_s = bench.now_s
-    assert bench.wait(39.8) is None
-    hung = bench.wait(0.5)
-    assert hung is not None
-    assert bench.now_s - began_s == pytest.approx(40.0, abs=2 * POLL_S)
-    assert (hung.generation, hung.workers, hung.step) == (0, (A, B), 8)
-    assert hung.age_s == bench.now_s - began_s
-    assert "step 8, training, no progress for 40" in hung.note
+    assert bench.stand_still(55.0)
+    (first_s, still), (second_s, _) = bench.stills
+    assert first_s - began_s == pytest.approx(40.0, abs=2 * POLL_S)
+    assert second_s - first_s == pytest.approx(d.REPEAT_S, abs=2 * POLL_S)
+    assert (still.generation, still.waiting, still.step) == (0, (A, B), 8)
+    assert still.age_s == pytest.approx(first_s - began_s) and not bench.long_works
+
+
+def test_waits_that_the_leader_counts_together_have_overlapped() -> None:
+    assert d.REPEAT_S < stalls.VALID_S < d.FLOOR_S
+
+
+@pytest.mark.parametrize("activity", [d.Activity.BUILDING, d.Activity.TRAINING, d.Activity.SECTION])
+@pytest.mark.parametrize("is_off", [False, True])
+def test_work_is_ended_only_by_the_timeout_of_the_script(activity, is_off) -> None:
+    bench = Bench(A, B, is_off=is_off)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=0 if activity is d.Activity.BUILDING else 4, step_s=0.5)
+    bench.enter(A, B, activity=activity)
+    bench.waiting, bench.timeout_s = (B,), 400.0
+    assert bench.wait(399.0) is None and not bench.stills
+    told_s = [] if is_off else [300] if activity is d.Activity.BUILDING else [30, 60, 120, 240]
+    assert [its.stall_s for its in bench.long_works] == pytest.approx(told_s, rel=0.01)
+    assert all(its.workers == (A,) for its in bench.long_works)
+    hung = bench.wait(2.0)
+    assert hung is not None and hung.workers == (A, B) and "(limit 400 s)" in hung.note
+
+
+def test_work_for_which_nobody_waits_has_no_limit_and_teaches_nothing() -> None:
+    bench = Bench(A, B)
+    bench.enter(A, B)
+    bench.timeout_s = 60.0
+    bench.train(A, B, num_steps=8, step_s=0.5)
+    bench.train(A, B, num_steps=1, step_s=400.0)
+    assert not bench.stills and bench.detector.step_timeout_s == 30.0
+
+
+def test_a_restore_that_blocks_is_ended_although_nobody_waits() -> None:
+    bench = Bench(A)
+    bench.enter(A, activity=d.Activity.RESTORING)
+    assert bench.wait(1799.0) is None and bench.wait(2.0) is not None
+
+
+def test_a_stopped_process_is_found_after_the_learned_time() -> None:
+    bench = Bench(A, B)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=4, step_s=0.5)
+    bench.set(A, is_stopped=True)
+    assert bench.wait(29.0) is None and bench.wait(2.0) is not None
+
+
+def test_a_rank_that_holds_the_gil_gets_the_default_of_torch() -> None:
+    """Its last sight is that of a wait which has ended."""
+    bench = Bench(A)
+    bench.enter(A)
+    bench.train(A, num_steps=4, step_s=0.5)
+    bench.set(A, sight=d.Sight(bench.now_s, waited_s=100.0))
+    assert bench.wait(1799.0) is None and not bench.stills
+    assert bench.wait(2.0) is not None
+
+
+def test_a_debugger_stops_all_clocks_and_is_also_reported_after_an_abort() -> None:
+    bench = Bench(A, B, hang_timeout_s=5.0)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=4, step_s=0.5)
+    bench.debugged = (A,)
+    assert bench.wait(25.0) is None
+    assert [still.debugged for _, still in bench.stills] == [(A,)] * 3
+    bench.debugged = ()
+    assert bench.wait(4.5) is None and bench.wait(1.0) is not None
+    bench.detector.stop()
+    bench.debugged = (B,)
+    assert bench.look() is None and bench.stills[-1][1].debugged == (B,)
 
 
 @pytest.mark.parametrize(
@@ -99,8 +184,8 @@ def test_the_learned_timeout_outlasts_the_retries_of_the_network(limits, expecte
     bench = Bench(A, B, **limits)
     bench.enter(A, B)
     bench.train(A, B, num_steps=8, step_s=0.5)
-    assert bench.wait(expected_s - 0.5) is None
-    assert bench.wait(1.0) is not None
+    assert not bench.stand_still(expected_s - 0.5)
+    assert bench.stand_still(1.0)
 
 
 def test_a_hang_does_not_begin_before_its_generation() -> None:
@@ -208,13 +293,11 @@ def test_before_the_pace_is_known_a_step_may_take_as_long_as_the_first() -> None
     bench = Bench(A)
     bench.enter(A)
     bench.commit(A)
-    assert bench.wait(290.0) is None
-    assert bench.wait(20.0) is not None
+    assert not bench.stand_still(290.0)
+    assert bench.stand_still(20.0)
 
 
-@pytest.mark.parametrize(
-    ("own_s", "limit_s"), [(0.0, 300.0), (12.0, 12.0), (500.0, 500.0)], ids=str
-)
+@pytest.mark.parametrize(("own_s", "limit_s"), [(0.0, 5.0), (12.0, 12.0), (500.0, 500.0)], ids=str)
 def test_a_section_has_its_own_limit(own_s: float, limit_s: float) -> None:
     bench = Bench(A, hang_timeout_s=5.0)
     bench.enter(A)
@@ -255,7 +338,7 @@ def test_who_waits_for_a_peer_in_a_section_is_excused() -> None:
     bench = Bench(A, B, hang_timeout_s=5.0)
     bench.enter(A, B)
     bench.train(A, B, num_steps=3, step_s=0.5)
-    bench.set(A, activity=d.Activity.SECTION, section="save")
+    bench.set(A, activity=d.Activity.SECTION, section="save", section_timeout_s=300.0)
     assert bench.wait(299.0) is None
     hung = bench.wait(2.0)
     assert hung is not None and hung.workers == (A, B)
@@ -267,7 +350,7 @@ def test_who_is_behind_the_section_is_not_excused() -> None:
     bench.enter(A, B)
     bench.train(A, B, num_steps=3, step_s=0.5)
     bench.commit(A)
-    bench.set(A, activity=d.Activity.SECTION, section="evaluate")
+    bench.set(A, activity=d.Activity.SECTION, section="evaluate", section_timeout_s=300.0)
     hung = bench.wait(6.0)
     assert hung is not None and hung.workers == (A, B) and hung.step == 3
 
@@ -332,11 +415,11 @@ def test_an_agent_that_is_always_late_still_finds_the_hang() -> None:
 
 
 def test_a_long_step_that_passes_after_a_false_alarm_is_remembered() -> None:
-    """Someone evaluates for 45 s every so often, without a section."""
+    """One collective takes 45 s every so often."""
     bench = Bench(A)
     bench.enter(A)
     bench.train(A, num_steps=8, step_s=1.0)
-    assert bench.wait(31.0) is not None
+    assert bench.stand_still(31.0)
     bench.detector.stop()
     bench.generation = 1
     bench.detector.watch(1, [A], bench.now_s)
@@ -344,7 +427,7 @@ def test_a_long_step_that_passes_after_a_false_alarm_is_remembered() -> None:
     bench.train(A, num_steps=1, step_s=45.0)
     bench.train(A, num_steps=5, step_s=1.0)
     assert bench.detector.step_timeout_s == pytest.approx(135.0, abs=1.0)
-    assert bench.wait(45.0) is None
+    assert not bench.stand_still(45.0)
 
 
 def test_a_first_step_without_a_suspicion_teaches_nothing() -> None:

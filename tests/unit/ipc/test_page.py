@@ -236,7 +236,7 @@ def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
 def test_a_long_name_of_a_section_is_cut_and_never_breaks_the_reader(page: Page) -> None:
     page.enter_section("é" * 500, 0)
     name = page.read().section
-    assert name.startswith("é" * 60) and len(name.encode()) <= pages._NAME_BYTES + 2
+    assert name.startswith("é" * 60) and len(name.encode()) <= pages._TEXT_BYTES + 2
 
 
 def test_an_unknown_activity_is_no_error(page: Page) -> None:

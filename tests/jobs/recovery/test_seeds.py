@@ -1,0 +1,58 @@
+"""The set-up draws the same numbers in each process that gets a rank, and in a later start."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+
+import pytest
+
+from tests.jobs.recovery.harness import Run
+
+SCRIPT = """
+import random, sys, numpy, torch, resilient
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+numpy.random.rand(1000), torch.rand(3)  # numbers of the preamble are no seed
+if "seeded" in sys.argv:
+    random.seed(7)
+
+@resilient.train
+def main(job):
+    drawn = f"{random.random()} {numpy.random.rand()} {torch.rand(1, dtype=float).item()}"
+    print(f"drawn {job.rank} {drawn}\\n", end="", flush=True)
+    model = DDP(torch.nn.Linear(4, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < int(sys.argv[1]):
+        model(torch.ones(4)).sum().backward()
+        optimizer.step()
+        job.commit()
+
+main()
+"""
+
+
+def drawn_in(*runs: Run) -> list[tuple[float, ...]]:
+    """Return the numbers of each rank, and check that all its calls have drawn the same."""
+    by_rank = defaultdict(set)
+    for run in runs:
+        assert run.code == 0 and run.generations == 2, run.text()
+        for _, rank, *numbers in map(str.split, run.stdout.splitlines()):
+            by_rank[rank].add(tuple(map(float, numbers)))
+    assert [len(its) for its in by_rank.values()] == [1, 1], by_rank
+    return [by_rank[rank].pop() for rank in "01"]
+
+
+@pytest.mark.cpu_only
+def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_path):
+    def run(*options: str, arguments: tuple[str, ...]) -> Run:
+        script = shared_script(SCRIPT)
+        return launch(*options, script=script, arguments=arguments, num_ranks=2).wait()
+
+    disk, kill = f"--checkpoint-dir={tmp_path / 'disk'}", "--inject=kill:rank=0,step="
+    first = run(disk, f"{kill}2", arguments=("4",))
+    zero, one = drawn_in(first, run(disk, f"{kill}6", arguments=("8",)))
+    other_zero, other_one = drawn_in(run(f"{kill}2", "--replace=no", arguments=("4", "seeded")))
+    assert other_zero[0] == other_one[0] == random.Random(7).random()
+    assert len({*zero, *one, *other_zero, *other_one}) == 11, "all other numbers differ"
