@@ -246,7 +246,7 @@ class WorkersHung(Message, frozen=True):
 
 
 class WorkersStill(Message, frozen=True):
-    """Workers stand still, which may be no fault. The node repeats this as long as it is true.
+    """Workers stand still, which need not be a fault. The node repeats this while it is true.
 
     Attributes:
         waiting: the ranks of the node, if each has been in one wait for the learned time.

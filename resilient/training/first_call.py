@@ -33,7 +33,7 @@ class FirstCall(Replicated):
 
     Attributes:
         world_size: see `Job.first_world_size`. It is 0 until this process knows the value.
-        seed: the seed of the training, or 0 in the same way.
+        seed: the seed of the training, or 0 until this process knows it.
         hyperparameters: a result of `hyperparameters_of`.
         built: the same for the current call.
     """

@@ -111,7 +111,7 @@ class Limits:
 
 
 class Sight(NamedTuple):
-    """What the watcher of a worker has seen of its training thread.
+    """One observation of a worker's training thread, which the watcher has made.
 
     Attributes:
         looked_s: the time of this look; 0 if there was none yet.
@@ -249,7 +249,7 @@ class Detector:
         self._reported_pace_s: float | None = None
         self._suspected = False  # the last generation ended because of a suspected hang
         self._reported_still: tuple[object, float] = None, 0.0  # which workers, and when
-        self._longest_work_s = 0.0  # of those that the user was told of
+        self._longest_work_s = 0.0  # the longest work that was reported to the user
 
     # ------------------------------------------------------------ what is watched
 
@@ -456,7 +456,7 @@ class Detector:
         return self._with_first_limit(pulse, stall_s)
 
     def _with_first_limit(self, pulse: Pulse, stall_s: float) -> _Case:
-        """Return the same for a worker that has not committed a step in this generation."""
+        """Return the case of a worker that has not committed a step in this generation."""
         hang_s, entered = self.limits.hang_timeout_s, pulse.generation == self._generation
         limit_s = max(self._first_step_s, self.step_timeout_s)
         if not entered and pulse.activity is not Activity.STARTING:
