@@ -9,8 +9,8 @@ second. The rank is still in the same wait in two cases:
 * It has not returned to the interpreter since the last look, and this one call is a wait. Either
   its place in torch shows this, or a collective is unfinished, or the GPU has work left.
 
-The watcher writes the result to the progress page. A step that makes progress costs it one read of
-this page.
+The watcher writes the result to the progress page. It reads the stack only if the page has shown no
+progress since the last look. This also happens in a healthy step that is longer than the interval.
 """
 
 from __future__ import annotations
