@@ -2,7 +2,8 @@
 
 Everything follows from the order of the epoch and the position in it. So after a fault, the loop
 continues at the right batch, also with another number of ranks. `sampling` has the shards,
-`gradients.batches` deals them out to the ranks, and `workers` has the data workers.
+`gradients.batches` deals them out to the ranks, `workers` has the data workers, and `prefetch` the
+script's prefetcher.
 
 An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
 rank gets what a DataLoader with a `DistributedSampler` would give it.
@@ -16,15 +17,16 @@ import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
-import torch
 from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.prefetch import Prefetcher, ReadAhead
+from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
-from resilient.data.workers import Loader, Loading, LoadRequest
+from resilient.data.workers import Loader, Loading, LoadRequest, WorkerRandom
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import (
     Dealer,
@@ -32,13 +34,29 @@ from resilient.gradients.batches import (
     Microbatch,
     batch_seed,
     microbatch_seed,
+    mix,
     runs_of,
 )
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.gather import is_equal_on_all_ranks
+from resilient.state.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
-_decoder = msgspec.msgpack.Decoder(tuple[dict[str, bytes], DrawStart | None])
+
+SAMPLES = "samples"
+"""The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
+
+
+class _Random(NamedTuple):
+    """The random state of a loader on one rank, after the newest batch that the loop has received.
+
+    Attributes:
+        workers: None if there are no data workers.
+        ahead: see `ReadAhead.generators`.
+    """
+
+    workers: WorkerRandom | None = None
+    ahead: Sequence[Generators] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -50,7 +68,7 @@ class _Pass:
         num_batches: number of batches in each shard.
         accumulate: number of rounds in a step. The last step may have fewer.
         is_even, is_batched: see `Shuffler` and `Loading`.
-        is_seeded: each microbatch has its own seed, so that it repeats after a fault.
+        is_seeded: each microbatch has its own seed, because it must not depend on the rank.
     """
 
     shard: Callable[[int], list[Any]]
@@ -147,15 +165,30 @@ class _Pass:
 class Indexed:
     """Implements `Source` for a data set with `__getitem__`.
 
+    Attributes:
+        base_seed: the newest seed that the loader has drawn for data workers, or None.
+
     Args:
         plain: has the arguments of the script. It is not kept.
+        prefetcher: reads the batches ahead, after `place` has pinned them.
 
     Raises:
         ConfigError: an argument is not supported.
     """
 
-    def __init__(self, plain: DataLoader, division: Division, hooks: Hooks) -> None:
-        self._hooks = hooks
+    def __init__(
+        self,
+        plain: DataLoader,
+        division: Division,
+        hooks: Hooks,
+        prefetcher: Prefetcher | None,
+        place: Callable[[Any], Any],
+    ) -> None:
+        self.base_seed: int | None = None
+        self._hooks, self._prefetcher, self._place = hooks, prefetcher, place
+        self._ahead: ReadAhead[WorkerRandom | None] | None = None
+        self._next_number = 0  # of the request whose batch leaves the prefetcher next
+        self._random = self._random_before = _Random()  # the latter is for `take_back`
         is_batched = plain.batch_sampler is not None
         self._loading = Loading(plain.dataset, plain.collate_fn, is_batched)
         self._sampler: Any = plain.batch_sampler if is_batched else plain.sampler
@@ -170,6 +203,8 @@ class Indexed:
         self._prepare: Callable[[Division], Any] | None = None
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
+        samplers = self._shuffler.parts if self._shuffler.is_whole else []
+        self._identity[SAMPLES] = checksum_of_samples(plain.dataset, samplers)
         try:
             length = self._length(self._dealer(division.num_replicas))
         except TypeError:
@@ -280,7 +315,8 @@ class Indexed:
         num_batches = len(shard(0 if is_moved else division.replica % dealer.num_shards))
         return _Pass(
             shard, num_batches, dealer, division.accumulate if trains else 1, division,
-            position.epoch, shuffler.is_even, self._loading.is_batched, trains,
+            position.epoch, shuffler.is_even, self._loading.is_batched,
+            trains and (division.exact or division.is_shared),
         )  # fmt: skip
 
     def _check_movable(self, *, must: bool, says: bool) -> None:
@@ -297,48 +333,110 @@ class Indexed:
             if says:
                 say(str(error))
 
-    def seed_workers(self, generator: torch.Generator) -> None:
-        """Let the next data workers get their seed from the current state of this generator."""
-        if self._workers is not None:
-            self._workers.generator_state = generator.get_state()
+    def _random_at(self, position: Position) -> _Random:
+        """Return the random state with which a pass begins, or continues after a fault.
+
+        Raises:
+            CheckpointCorrupt: the saved state cannot be read.
+        """
+        trains = self._hooks.protected
+        data = self._hooks.random_state if trains else b""
+        saved = _decode(data, _Random) if data else self._random
+        ahead = saved.ahead if position.num_before else ()
+        if self._workers is None:
+            return _Random(None, ahead)
+        if saved.workers is not None and (position.num_before or self._is_persistent):
+            base_seed, states = saved.workers
+        elif self.base_seed is not None:
+            base_seed, states = self.base_seed, None
+        else:  # the seed was drawn before a fault, and the small state of this rank is gone
+            base_seed, states = mix(self.division.seed, self.division.replica, *position), None
+        return _Random(WorkerRandom(base_seed, states or {} if trains else None), ahead)
+
+    def _keep(self, random: _Random) -> None:
+        self._random = random
+        if self._hooks.protected and any(random):
+            self._hooks.random_state = msgspec.msgpack.encode(random)
+
+    def take_back(self) -> None:
+        """Return to the random state before the newest global batch."""
+        self._keep(self._random_before)
 
     def batch(self, position: Position) -> GlobalBatch | None:
         if self._pass is None or not position.num_before:
             self.end_pass()  # new data workers see what the script has changed in the data set
-            self._pass = self._draw(position)
+            self._pass, self._random = self._draw(position), self._random_at(position)
         if position.num_before >= self._pass.num_steps:
             return None
+        self._random_before = self._random
         batch, requests = self._pass.step(position.num_before)
         numbers = (microbatch.number for microbatch in batch.microbatches)
         self._requests = dict(zip(numbers, requests, strict=True))
         return batch
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
-        assert self._pass is not None
-        return self._load(self._pass, self._requests[microbatch.number])
-
-    def _load(self, current: _Pass, request: LoadRequest) -> Any:
+        """Return the data of a microbatch. With a prefetcher, it is the result of this one."""
+        current, request = self._pass, self._requests[microbatch.number]
+        assert current is not None
         began_ns = time.perf_counter_ns()
-        if self._workers is not None:
-            data = self._workers.get(request, current.requests)
+        if self._prefetcher is None:
+            data, workers = self._load(current, request, self._random.workers)
+            self._keep(_Random(workers))
+        else:
+            ahead = self._read_ahead(self._prefetcher, current, request.number)
+            data, workers = ahead.take()
+            self._keep(_Random(workers, ahead.generators))
+        self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
+        return data
+
+    def _read_ahead(
+        self, prefetcher: Prefetcher, current: _Pass, first: int
+    ) -> ReadAhead[WorkerRandom | None]:
+        """Return the pass through the prefetcher that continues with the request of this number."""
+
+        def loads(workers: WorkerRandom | None) -> Iterator[tuple[Any, WorkerRandom | None]]:
+            for request in current.requests(first):
+                data, workers = self._load(current, request, workers)
+                yield self._place(data), workers
+
+        if self._ahead is None or self._next_number != first:
+            self._end_reading_ahead()
+            workers, earlier = self._random
+            self._ahead = ReadAhead(prefetcher, loads(workers), len(self) - first, earlier)
+        self._next_number = first + 1
+        return self._ahead
+
+    def _end_reading_ahead(self) -> None:
+        ahead, self._ahead = self._ahead, None
+        if ahead is not None:
+            ahead.close()
+
+    def _load(
+        self, current: _Pass, request: LoadRequest, workers: WorkerRandom | None
+    ) -> tuple[Any, WorkerRandom | None]:
+        """Return a microbatch, and the random state of the data workers after it."""
+        if self._workers is not None and workers is not None:
+            data, workers = self._workers.get(request, current.requests, workers)
         else:
             if self.division.exact and request.seed is not None:  # as in a data worker
                 set_seed(request.seed)
             data = self._loading.load(request)
         if current.dealer.cuts and self.division.batch_size == 1:
             self._loading.check_joins(request.indices)
-        self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
-        return data
+        return data, workers
 
     def peek(self, epoch: int) -> Any:
-        current = self._draw(Position(epoch, 0), is_alone=True)
+        position = Position(epoch, 0)
+        current = self._draw(position, is_alone=True)
         try:
-            return self._load(current, next(current.requests(0)))
+            request = next(current.requests(0))
+            return self._load(current, request, self._random_at(position).workers)[0]
         finally:
             self.end_pass()
 
     def end_pass(self, *, is_final: bool = False) -> None:
         """Stop the data workers, unless they are persistent and the loader may be read again."""
+        self._end_reading_ahead()
         if self._workers is not None and (is_final or not self._is_persistent):
             self._workers.close()
 
@@ -354,17 +452,31 @@ class Indexed:
     def identity(self) -> dict[str, Any]:
         return self._identity
 
+    def compare_data(self, has_peers: bool) -> bool:
+        """See `JobLoader.compare_data`."""
+        own = self._identity[SAMPLES]
+        if has_peers and not is_equal_on_all_ranks(own):
+            self._identity[SAMPLES] = None
+        return self._identity[SAMPLES] is not None
+
     def state_dict(self) -> dict[str, Any]:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
         return {"sampler": msgspec.msgpack.encode((self._attributes, self._start))}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        try:
-            self._attributes, self._start = _decoder.decode(state["sampler"])
-        except msgspec.MsgspecError as error:
-            raise CheckpointCorrupt(f"the state of the sampler cannot be read: {error}") from None
+        kind = tuple[dict[str, bytes], DrawStart | None]
+        self._attributes, self._start = _decode(state["sampler"], kind)
         self._pass = None
         self._shuffler.write(self._attributes)
+        if state[SAMPLES] is None:  # a single rank that is left has no data in common with others
+            self._identity[SAMPLES] = None
+
+
+def _decode(data: bytes, kind: Any) -> Any:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except msgspec.MsgspecError as error:
+        raise CheckpointCorrupt(f"the state of the loader cannot be read: {error}") from None
 
 
 def _identity_of(plain: DataLoader, shuffler: Shuffler) -> dict[str, Any]:

@@ -19,6 +19,7 @@ class Division:
         replica: the number of the replica to which this rank belongs.
         num_replicas: the number of replicas in this generation.
         exact: the argument of `@resilient.train`.
+        is_shared: each replica has several ranks, which must all get the same batches.
         size_multiple: with `equal_batches`, this number divides the size of each local batch.
     """
 
@@ -32,6 +33,7 @@ class Division:
     exact: bool
     whole_batches: bool = False
     equal_batches: bool = False
+    is_shared: bool = False
     size_multiple: int = 1
 
     @property
@@ -104,9 +106,12 @@ class Hooks(Protocol):
     Attributes:
         trains: the script may train on the loader. If it has protected another loader, this one is
             for an evaluation, and there are no gradients.
+        random_state: what a protected loader needs to continue with the same random numbers on this
+            rank. It is a part of the small state, and b"" if there is none.
     """
 
     trains: bool
+    random_state: bytes
 
     @property
     def protected(self) -> bool:

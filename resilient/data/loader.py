@@ -22,8 +22,9 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.data.indexed import Indexed
+from resilient.data.indexed import SAMPLES, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
+from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler
 from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
@@ -35,6 +36,12 @@ from resilient.state.settings import differences
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
+_OTHER_SAMPLES = "data has other samples or another order"
+
+SAME_DATA = (
+    "To get the same data in every process, sort lists of files, and give a random split or random "
+    "data a fixed seed"
+)
 
 
 class LoaderContext(NamedTuple):
@@ -49,6 +56,7 @@ class LoaderContext(NamedTuple):
         claim_shards: returns the open shards that the protected loader had in the last generation.
         note_changes: takes the options that differ from the restored ones, in words. It is set if
             an earlier start has made the restored step. Otherwise no option may differ.
+        is_shared: see `Division`.
     """
 
     hooks: Hooks
@@ -59,6 +67,7 @@ class LoaderContext(NamedTuple):
     saved: Mapping[str, Any]
     claim_shards: Callable[[], Shards]
     note_changes: Callable[[list[str]], None] | None = None
+    is_shared: bool = False
 
 
 class Wrapper(Protocol):
@@ -74,7 +83,7 @@ class Wrapper(Protocol):
         """Return the iterator that the script gets."""
 
 
-class JobLoader(DataLoader, Replicated):
+class JobLoader(WithPrefetcher, DataLoader, Replicated):
     """DataLoader that yields the remaining local batches of the current epoch.
 
     A loader that the script does not pass to `job.protect` is for an evaluation. Then each pass
@@ -106,7 +115,9 @@ class JobLoader(DataLoader, Replicated):
         **options: Any,
     ) -> None:
         """Create a loader for one rank. `Job.loader` describes the arguments and the errors."""
-        kind = DataLoader
+        kind, prefetcher = DataLoader, Prefetcher.find(dataset)
+        if prefetcher is not None:
+            dataset = prefetcher.plain
         if isinstance(dataset, DataLoader):
             kind = type(dataset) if is_stateful(dataset) else kind
             if type(dataset).__iter__ is not kind.__iter__:
@@ -142,9 +153,15 @@ class JobLoader(DataLoader, Replicated):
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
         division = Division(
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
-            context.exact, whole_batches or batch_size is None, equal_batches,
+            context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
+        self._pin = (
+            pin_memory if self.pin_memory and torch.accelerator.is_available() else _as_it_is
+        )
+        # A stream reads its batches together with the other ranks. With `exact`, the work of the
+        # prefetcher must follow the seed of its own microbatch.
+        self._reads_ahead = prefetcher is not None and not is_stream(dataset) and not context.exact
         self.source: Source
         if is_stream(dataset):
             self.source = Stream(
@@ -158,7 +175,8 @@ class JobLoader(DataLoader, Replicated):
             # Scripts for DDP call `sampler.set_epoch` at the beginning of each epoch.
             self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
         else:
-            self.source = Indexed(self, division, context.hooks)
+            ahead = prefetcher if self._reads_ahead else None
+            self.source = Indexed(self, division, context.hooks, ahead, self._pin)
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
         self._note_changes = context.note_changes
         if num_replicas is None and (saved := self._saved_size(context.saved)):
@@ -166,8 +184,8 @@ class JobLoader(DataLoader, Replicated):
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
         self.batch_weight, self.is_at_end = 0.0, False
         self._is_step_due, self._must_ask = True, division.needs_step_due
-        self._pins_memory = self.pin_memory and torch.accelerator.is_available()
         self.wrapper: Wrapper | None = None
+        self.prefetcher = prefetcher
 
     def __len__(self) -> int:
         """Return the number of local batches in an epoch. For iterable data, it is an estimate.
@@ -222,9 +240,10 @@ class JobLoader(DataLoader, Replicated):
         if self.persistent_workers and not self._hooks.is_first_pass():
             return
         generator = self.generator or torch.default_generator
+        seed = torch.empty((), dtype=torch.int64, device=generator.device)
+        seed.random_(generator=generator)
         if isinstance(self.source, Indexed):
-            self.source.seed_workers(generator)
-        torch.empty((), dtype=torch.int64, device=generator.device).random_(generator=generator)
+            self.source.base_seed = int(seed)
 
     def _batches(self) -> Iterator[Any]:
         hooks = self._hooks
@@ -246,7 +265,7 @@ class JobLoader(DataLoader, Replicated):
                         batch.sizes[index] if batch.sizes else microbatch.num_samples
                     )
                     self._is_step_due = index == len(batch.microbatches) - 1
-                    yield self._place(data)
+                    yield data if self._reads_ahead else self._place(data)
                 self._check_asked()
         except GeneratorExit:
             hooks.abandon_pass()
@@ -270,8 +289,9 @@ class JobLoader(DataLoader, Replicated):
         return self.source.batch(position)
 
     def _place(self, data: Any) -> Any:
-        """Move the batch to pinned memory, if the script has asked for that."""
-        return pin_memory(data) if self._pins_memory else data
+        """Pin the batch and pass it through the prefetcher, if the script has asked for that."""
+        data = self._pin(data)
+        return data if self.prefetcher is None else self.prefetcher.apply(data)
 
     def _check_asked(self) -> None:
         """Check that the script reads `step_due` if it must.
@@ -298,6 +318,13 @@ class JobLoader(DataLoader, Replicated):
     def take_back(self) -> None:
         """Return to the position before the last global batch, because no step has used it."""
         self._num_taken, self.is_at_end = self._num_taken - 1, False
+        if isinstance(self.source, Indexed):
+            self.source.take_back()
+
+    def compare_data(self, has_peers: bool) -> bool:
+        """Return whether all ranks seem to have the same data. Only then must the data be the same
+        after a fault. Collective. A stream compares its batches instead."""
+        return not isinstance(self.source, Indexed) or self.source.compare_data(has_peers)
 
     def end_epoch(self) -> None:
         """Skip the remaining batches, because the next epoch begins."""
@@ -355,13 +382,15 @@ class JobLoader(DataLoader, Replicated):
         """
         if not self._is_size_given:
             self._adopt_size(state)
-        changes = differences(state, self._identity())
-        has_same_data = not differences(state, self.source.identity())
+        changes = _changes(state, self._identity())
+        has_same_data = not _changes(state, self.source.identity())
         may_change = not state["num_taken"] or (has_same_data and self._has_same_steps(state))
         if changes and (self._note_changes is None or not may_change):
             advice = "The function must build the same loader in each call"
             if self._note_changes is not None:
                 advice = "Change these values between two epochs"
+            if _OTHER_SAMPLES in changes:
+                advice += f". {SAME_DATA}"
             raise ConfigError(
                 f"training cannot continue from the saved position in the data: "
                 f"{', '.join(changes)}. Samples would be skipped or repeated. {advice}"
@@ -401,6 +430,17 @@ class JobLoader(DataLoader, Replicated):
                 new = replace(old, global_batch_size=size, batch_size=batch_size)
         if new != old:
             self.source.division = new
+
+
+def _changes(saved: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]:
+    """Return in words how the identity of a loader differs from the saved one."""
+    changes = differences(saved, {key: its for key, its in identity.items() if key != SAMPLES})
+    is_compared = saved.get(SAMPLES) is not None and saved["num_samples"] == identity["num_samples"]
+    return changes + [_OTHER_SAMPLES] * (is_compared and saved[SAMPLES] != identity.get(SAMPLES))
+
+
+def _as_it_is(data: Any) -> Any:
+    return data
 
 
 def _per_replica(identity: Mapping[str, Any]) -> int:

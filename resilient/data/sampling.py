@@ -25,7 +25,7 @@ from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
-from resilient.state.gather import gather, gather_words
+from resilient.state.gather import gather, is_equal_on_all_ranks
 from resilient.state.rng import Generators, RandomState
 from resilient.state.values import Converter, dump, fill, is_generator, load
 
@@ -119,8 +119,7 @@ class Shuffler:
         generators = RandomState()
         before, attributes = generators.read(), self.read(is_all=True)
         drawn = self.draw()
-        pairs = zip(before, generators.read(), strict=True)
-        used = Generators(*(b"" if old == new else old for old, new in pairs))
+        used = before.without(generators.read())
         self._changed |= {key for key, _ in attributes.items() - self.read(is_all=True).items()}
         start = DrawStart(used, {key: attributes[key] for key in self.read() if key in attributes})
         if self._is_checked and not any(used):
@@ -141,7 +140,7 @@ class Shuffler:
 
     def _check_ranks_agree(self, value: Any) -> None:
         """Raise ConfigError if the ranks differ in the whole data, or in the state of a sampler."""
-        if len({its for (its,) in gather_words([checksum_of(value)], None)}) == 1:
+        if is_equal_on_all_ranks(checksum_of(value)):
             return
         if self.is_whole:
             raise ConfigError(

@@ -1,8 +1,9 @@
 """The data workers of a map-style data set: processes that load microbatches in advance.
 
-A request to a data worker contains all that a microbatch depends on: the indices of the samples,
-and a seed. So the data does not depend on which data worker loads it, on the number of ranks, or on
-earlier faults.
+A data worker draws the same random numbers as under torchrun. It returns the states of its
+generators with each microbatch, and the rank keeps those of the last microbatch that it has used.
+So new data workers can continue from there after a fault. If the numbers must not depend on the
+rank, each request has a seed instead.
 
 The data workers are those of torch's `DataLoader`, with two differences:
 
@@ -34,13 +35,14 @@ from torch.utils.data import get_worker_info
 
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     CarefulLoader,
     Check,
     DataWorkerDied,
     kill_data_workers,
+    seed_as_data_worker,
     watching,
 )
 
@@ -64,12 +66,33 @@ class LoadRequest(NamedTuple):
             continue.
         indices: indices of its samples in the data set, or the index of a ready batch.
         is_checked: the data set must return the same samples twice, because of `exact=True`.
+        generators: the data worker returns to these states first; see `WorkerRandom.states`.
     """
 
     number: int
     seed: int | None
     indices: Any
     is_checked: bool = False
+    generators: Generators | None = None
+
+
+class WorkerRandom(NamedTuple):
+    """The random state of all data workers, after some microbatch.
+
+    Attributes:
+        base_seed: the seed that torch draws for the data workers.
+        states: for each data worker, the generators from which it has drawn since its start. None:
+            they are not kept, because no fault repeats these microbatches.
+    """
+
+    base_seed: int
+    states: dict[int, Generators] | None
+
+    def after(self, worker: int, generators: Generators) -> WorkerRandom:
+        """Return the state after a microbatch that has left a data worker with these generators."""
+        if self.states is None or not any(generators):
+            return self
+        return self._replace(states=self.states | {worker: generators})
 
 
 _NOTHING = LoadRequest(-1, None, None)
@@ -92,6 +115,13 @@ class Loading:
     def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
         self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
         self._is_join_checked = False
+        self._random: RandomState  # these two are set in a data worker
+        self._first: Generators
+
+    def begin(self) -> None:
+        """Note the generators with which this data worker begins."""
+        self._random = RandomState()
+        self._first = self._random.read()
 
     def load(self, request: LoadRequest) -> Any:
         """Return the microbatch of a request."""
@@ -141,23 +171,30 @@ class Loading:
         """Load a microbatch. This runs in a data worker.
 
         Returns:
-            The pickled tuple (number of the request, microbatch or exception). The tuple is pickled
-            here and not in the thread of the queue, because this thread ignores errors of pickle.
-            The rank would then wait for ever. Tensors are still sent through shared memory. The
-            cause of an exception is its traceback as text.
+            The pickled tuple (number of the request, microbatch or exception, generators). The
+            tuple is pickled here and not in the thread of the queue, because this thread ignores
+            errors of pickle. The rank would then wait for ever. Tensors are still sent through
+            shared memory. The cause of an exception is its traceback as text.
         """
         if request.seed is not None:
             set_seed(request.seed)
+        elif request.generators is not None:
+            self._random.write(self._first)
+            self._random.write(request.generators)
         try:
-            answer = request.number, None if request.number < 0 else self.load(request)
-            return bytes(ForkingPickler.dumps(answer))
+            data = None if request.number < 0 else self.load(request)
+            return bytes(ForkingPickler.dumps((request.number, data, self._drawn(request))))
         except Exception as error:
             raised = ExceptionWithTraceback(error, error.__traceback__)
             try:  # keep the class of the error, so that the script can handle it
                 pickle.loads(pickle.dumps(raised))
             except Exception:
                 raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
-            return pickle.dumps((request.number, raised))
+            return pickle.dumps((request.number, raised, self._drawn(request)))
+
+    def _drawn(self, request: LoadRequest) -> Generators:
+        """Return the generators on which the next microbatch of this data worker depends."""
+        return self._random.read().without(self._first) if request.seed is None else Generators()
 
 
 # ---------------------------------------------------------------- data workers
@@ -174,9 +211,6 @@ class Loader:
     The requests are sent in advance, in the order in which the rank needs the microbatches. If the
     rank needs another microbatch than the next one, for example in a new pass, the requests start
     again with this microbatch.
-
-    Attributes:
-        generator_state: of the generator from which torch draws the seed of new data workers.
     """
 
     def __init__(
@@ -189,7 +223,6 @@ class Loader:
             check: is called often during a wait, and can end it by raising an exception.
         """
         self.loading, self.num_workers, self.options = loading, num_workers, options
-        self.generator_state = torch.Generator().get_state()
         self._check = check
         self._requests: Iterator[LoadRequest] = iter(())
         self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
@@ -197,28 +230,35 @@ class Loader:
         self._stream: Any = None  # the iterator of this loader
         self._has_warned = False
 
-    def get(self, request: LoadRequest, requests: Requests) -> Any:
-        """Return a microbatch, and request the following ones in advance.
+    def get(
+        self, request: LoadRequest, requests: Requests, random: WorkerRandom
+    ) -> tuple[Any, WorkerRandom]:
+        """Return a microbatch and the random state after it. Request the following ones in advance.
+
+        Args:
+            random: the state after the last microbatch.
 
         Raises:
             Exception: any error of the data set.
             RuntimeError: data workers have died again and again while they loaded this microbatch.
         """
+        worker = request.number % self.num_workers
         for attempt in range(1, MAX_DEATHS + 1):
             try:
                 if self._due != (requests, request.number):
-                    self._restart(request.number, requests)
-                answer = self._next(request)
+                    self._restart(request.number, requests, random)
+                answer, generators = self._next(request)
                 self._due = requests, request.number + 1
-                if not isinstance(answer, Exception):
-                    return answer
-                if type(answer) not in (OSError, RuntimeError):
-                    raise answer
                 # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
-                return self._load_here(request, answer)
+                if type(answer) in (OSError, RuntimeError):
+                    answer, _ = self._load_here(request, random, answer)
+                elif isinstance(answer, Exception):
+                    raise answer
+                return answer, random.after(worker, generators)
             except _CannotStart as error:
                 self.close()
-                return self._load_here(request, error)
+                answer, generators = self._load_here(request, random, error)
+                return answer, random.after(worker, generators)
             except DataWorkerDied as died:
                 if attempt == MAX_DEATHS:
                     raise RuntimeError(
@@ -229,24 +269,32 @@ class Loader:
                 log.warning("%s; it is replaced, and its batches are loaded again", str(died))
         raise AssertionError("unreachable")
 
-    def _load_here(self, request: LoadRequest, why: Exception) -> Any:
-        """Load a microbatch in this process, with the random numbers that a data worker would draw.
+    def _load_here(
+        self, request: LoadRequest, random: WorkerRandom, why: Exception
+    ) -> tuple[Any, Generators]:
+        """Do the work of a data worker in this process, with the random numbers that it would draw.
 
         This is necessary if /dev/shm is full, because the job must not end then. If the cause was
         an error of the data set, the data set raises it again here. The data workers still load the
         microbatches that follow.
         """
-        generators = RandomState()
+        generators, worker = RandomState(), request.number % self.num_workers
         before = generators.read()
-        set_seed(request.number if request.seed is None else request.seed)
+        seed_as_data_worker(random.base_seed, worker)
+        first = generators.read()
+        if request.seed is not None or random.states is None:
+            set_seed(request.number if request.seed is None else request.seed)
+        else:
+            generators.write(random.states.get(worker, Generators()))
         try:
             microbatch = self.loading.load(request)
+            drawn = generators.read().without(first)._replace(device=b"")
         finally:
             generators.write(before)
         if not self._has_warned:
             self._has_warned = True
             say(f"data workers cannot load the data ({why}): this rank loads it itself")
-        return microbatch
+        return microbatch, drawn
 
     def close(self) -> None:
         """Kill the data workers."""
@@ -254,20 +302,29 @@ class Loader:
         self._due, self._requests = None, iter(())
         kill_data_workers(stream)
 
-    def _restart(self, first: int, requests: Requests) -> None:
+    def _restart(self, first: int, requests: Requests, random: WorkerRandom) -> None:
         """Begin the requests with the one of this number. It goes to the same data worker as in a
         pass from the beginning, because `worker_init_fn` may have made the data workers differ."""
-        passed = [_NOTHING] * (first % self.num_workers)
-        self._due, self._requests = None, itertools.chain(passed, requests(first))
+        if self._loader is not None and self._loader.base_seed != random.base_seed:
+            self.close()
+        passed, later = [_NOTHING] * (first % self.num_workers), requests(first)
+        # A data worker may have drawn for microbatches that the rank has not used.
+        rewound = [
+            its._replace(generators=states.get(its.number % self.num_workers, Generators()))
+            if (states := random.states) is not None
+            else its
+            for its in itertools.islice(later, self.num_workers)
+        ]
+        self._due, self._requests = None, itertools.chain(passed, rewound, later)
         if self._stream is None:
-            self._start()
+            self._start(random.base_seed)
         else:
             with self._waiting():
                 iter(self._loader)  # waits until the workers are done with the old requests
         for request in passed:
             self._next(request)
 
-    def _start(self) -> None:
+    def _start(self, base_seed: int) -> None:
         """Start the data workers.
 
         Raises:
@@ -290,11 +347,12 @@ class Loader:
             sampler=self,
             collate_fn=_identity,
             persistent_workers=True,
-            generator=torch.Generator().set_state(self.generator_state),
+            generator=torch.Generator(),  # the loader of the job has drawn the seed already
             num_workers=self.num_workers,
             worker_init_fn=functools.partial(_init_data_worker, parent_pid, of_script),
             **options,
         )
+        self._loader.base_seed = base_seed
         try:
             self._stream = iter(self._loader)
         except OSError as error:
@@ -315,12 +373,12 @@ class Loader:
             self.close()
             raise
 
-    def _next(self, request: LoadRequest) -> Any:
-        """Return the answer to the oldest request: a microbatch or an exception."""
+    def _next(self, request: LoadRequest) -> tuple[Any, Generators]:
+        """Return the answer to the oldest request; see `Loading.__getitem__`."""
         with self._waiting():
-            number, data = ForkingPickler.loads(next(self._stream))
+            number, data, generators = ForkingPickler.loads(next(self._stream))
         assert number == request.number
-        return data
+        return data, generators
 
 
 def _identity(microbatch: Any) -> Any:
@@ -342,6 +400,8 @@ def _init_data_worker(
         if os.getppid() != parent_pid:
             os._exit(1)
     info: Any = get_worker_info()
-    object.__setattr__(info, "dataset", info.dataset.dataset)  # the object is frozen
+    loading: Loading = info.dataset
+    object.__setattr__(info, "dataset", loading.dataset)  # the object is frozen
     if of_script is not None:
         of_script(worker_id)
+    loading.begin()

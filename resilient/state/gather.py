@@ -41,6 +41,13 @@ def gather_words(words: Sequence[int], group: Any) -> list[list[int]]:
     return [numbers.tolist() for numbers in gathered]
 
 
+def is_equal_on_all_ranks(number: int) -> bool:
+    """Return whether all ranks have passed the same number, which has at most 63 bits."""
+    extremes = torch.tensor([number, -number], dtype=torch.int64, device="cpu")
+    gloo.wait(dist.all_reduce(extremes, dist.ReduceOp.MAX, group_of(None), async_op=True))
+    return bool(extremes[0] == -extremes[1])
+
+
 def gather(data: bytes, group: Any) -> list[bytes]:
     """Return the bytes of every rank. If all are short, this needs only one collective."""
     data = len(data).to_bytes(_LENGTH_BYTES, "little") + data

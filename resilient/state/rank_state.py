@@ -103,6 +103,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         epoch_start: None outside of the batches of `job.epochs`.
         rank: the place on this mesh for which the record was made.
         generation: the generation that has made or restored the record.
+        of_loaders: the random state of each protected loader, such as that of its data workers.
     """
 
     generators: Generators = Generators()
@@ -115,6 +116,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     epoch_start: EpochStart | None = None
     rank: int = 0
     generation: int = -1
+    of_loaders: Values = {}
 
     @property
     def version(self) -> tuple[int, int, bool]:
@@ -186,7 +188,7 @@ class RankState:
 
     Attributes:
         by_step: the newest encoded record of each of the last two steps.
-        epoch_start: goes into the next records.
+        epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
         sender: sends the records of this generation to the next node. None: there is none.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
@@ -203,6 +205,7 @@ class RankState:
     ) -> None:
         self.by_step: dict[int, bytes] = {}
         self.epoch_start: EpochStart | None = None
+        self.of_loaders: Values = {}
         self.sender: RecordSender | None = None
         self.borrowed: list[tuple[int, bytes]] = []
         self._page, self._note = page, note
@@ -412,7 +415,7 @@ class RankState:
             earlier = _changes_since(self._within_step, generators, values)
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
-            self.epoch_start, self._rank, self._generation,
+            self.epoch_start, self._rank, self._generation, self.of_loaders,
         )  # fmt: skip
 
     def _read_generators(self) -> Generators:
@@ -511,6 +514,7 @@ class RankState:
     def begin(self) -> None:
         """Take the current values as those of step 0."""
         self._differing, self.epoch_start, self._within_step = frozenset(), None, []
+        self.of_loaders = {}
         self._committed = self._record(self._first, True)
         self._store(0, self._committed)
         self._forget_other_steps(0)
@@ -628,11 +632,14 @@ class RankState:
         if start is not None:
             start = replace(start, generators=Generators(), values=start.values | left_out)
         values = reference.values | left_out
-        return replace(reference, generators=Generators(), values=values, epoch_start=start)
+        return replace(
+            reference, generators=Generators(), values=values, epoch_start=start, of_loaders={}
+        )
 
     def _take(self, record: RankRecord, snapshot: StateSnapshot | None = None) -> None:
         self._write(record.values, snapshot)
         self.epoch_start, self._within_step = record.epoch_start, []
+        self.of_loaders = record.of_loaders
         self._committed = replace(
             record,
             generators=self._read_generators(),
@@ -806,7 +813,8 @@ def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[s
         own.pop(key, None)
         own.update({key: theirs[key]} if key in theirs else {})
     generators = Generators(*map(own.pop, _GENERATOR_KEYS))
-    return replace(reference, generators=generators, values=own, epoch_start=record.epoch_start)
+    early = {"epoch_start": record.epoch_start, "of_loaders": record.of_loaders}
+    return replace(reference, generators=generators, values=own, **early)
 
 
 _GENERATOR_KEYS = tuple(f".{name}" for name in Generators._fields)

@@ -30,6 +30,11 @@ class Generators(NamedTuple):
     torch: bytes = b""
     device: bytes = b""
 
+    def without(self, other: Generators) -> Generators:
+        """Return only those of these states that differ from the other ones."""
+        pairs = zip(self, other, strict=True)
+        return Generators(*(b"" if own == its else own for own, its in pairs))
+
 
 class RandomState:
     """Reads the global generators of this process, and writes them back."""

@@ -20,6 +20,7 @@ import contextlib
 import functools
 import multiprocessing
 import os
+import random
 import signal
 import threading
 import time
@@ -29,6 +30,8 @@ from multiprocessing import connection, util
 from queue import Empty
 from typing import Any
 
+import numpy
+import torch
 from torch.utils.data import DataLoader, _utils
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
@@ -193,11 +196,35 @@ def _take_over(iterator: Any) -> None:
         util.Finalize(iterator, lambda: kill_data_workers(weak()), exitpriority=0)
 
 
+# ---------------------------------------------------------------- starting data workers
+
+
+def seed_as_data_worker(base_seed: int, worker_id: int) -> None:
+    """Give the generators of the CPU the states with which a data worker of torch begins."""
+    random.seed(base_seed + worker_id)
+    torch.default_generator.manual_seed(base_seed + worker_id)
+    numpy.random.seed(_utils.worker._generate_state(base_seed, worker_id))
+
+
+class _SeededIterator(_MultiProcessingDataLoaderIter):
+    """An iterator that ignores the seed which it draws for its data workers."""
+
+    base_seed: int
+    _base_seed: Any = property(lambda self: self.base_seed, lambda self, drawn: None)
+
+
 class CarefulLoader(DataLoader):
-    """A DataLoader with data workers that leaves no process behind if one of them cannot start."""
+    """A DataLoader with data workers that leaves no process behind if one of them cannot start.
+
+    Attributes:
+        base_seed: data worker i gets the seed `base_seed + i`.
+    """
+
+    base_seed = 0
 
     def _get_iterator(self) -> Any:
-        iterator: Any = object.__new__(_MultiProcessingDataLoaderIter)
+        iterator: Any = object.__new__(_SeededIterator)
+        iterator.base_seed = self.base_seed
         try:
             with keeping_child_handler():
                 iterator.__init__(self)

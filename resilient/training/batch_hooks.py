@@ -19,7 +19,7 @@ from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
-from resilient.ipc.page import Page
+from resilient.training.context import ProcessContext
 from resilient.training.epochs import Epochs, is_left_by_script
 from resilient.training.steps import StepPhase, Steps
 
@@ -45,12 +45,13 @@ class BatchHooks:
         self,
         steps: Steps,
         epochs: Epochs,
-        page: Page,
+        context: ProcessContext,
         at_first_request: Callable[[], None],
         verify: Callable[[], None],
     ) -> None:
         self.name, self.trains = "", True
-        self._steps, self._epochs, self._page = steps, epochs, page
+        self._steps, self._epochs, self._page = steps, epochs, context.page
+        self._rank_state = context.protected.rank_state
         self._at_first_request, self._verify = at_first_request, verify
         self.number: int | None = None
         self._was_read = False
@@ -64,6 +65,14 @@ class BatchHooks:
     @property
     def epoch(self) -> int:
         return self._epochs.num_ended if self.protected else 0
+
+    @property
+    def random_state(self) -> bytes:
+        return self._rank_state.of_loaders.get(self.name, b"")
+
+    @random_state.setter
+    def random_state(self, data: bytes) -> None:
+        self._rank_state.of_loaders = self._rank_state.of_loaders | {self.name: data}
 
     # ------------------------------------------------------------ a pass over a loader
 

@@ -25,7 +25,7 @@ from resilient.check.records import TRIAL_SEED
 from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind
-from resilient.data.loader import FrameworkLoader, JobLoader, LoaderContext
+from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
@@ -202,9 +202,7 @@ class TrainCall:
         """Create a loader of this class, and connect it with the steps."""
         self._begin_building()
         context, generation_context = self.context, self.generation_context
-        hooks = BatchHooks(
-            self.steps, self.epochs, context.page, self._at_request, self.monitors.verify
-        )
+        hooks = BatchHooks(self.steps, self.epochs, context, self._at_request, self.monitors.verify)
         hooks.trains = not any(other.protected for other in self._batch_hooks)
         of_job = LoaderContext(
             hooks,
@@ -215,6 +213,7 @@ class TrainCall:
             self._saved_tree,
             lambda: context.streams.claim(hooks.name),
             context.protected.note_changes if generation_context.resume_point.is_start else None,
+            is_shared=generation_context.replica[1] < generation_context.world_size,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
@@ -279,6 +278,7 @@ class TrainCall:
             make_own_group()
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.name_interrupted()
+        self._compare_data()
         generation = self.generation_context.generation
         if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
             steps.set_up_s = time.monotonic() - self._began_s
@@ -361,6 +361,18 @@ class TrainCall:
         if loaders:
             objects[epochs.NAME] = self.epochs
         return objects
+
+    def _compare_data(self) -> None:
+        """Say at a start if the ranks have given a protected loader different data. Collective."""
+        context, point = self.generation_context, self.generation_context.resume_point
+        says = context.rank == 0 and (point.is_start or not context.generation)
+        for hooks in self._batch_hooks:
+            if hooks.protected and not hooks.loader.compare_data(context.has_peers) and says:
+                say(
+                    f"the ranks have given {hooks.name} different data, but job.loader() divides "
+                    "the data itself. So samples are skipped or repeated, and a replaced rank may "
+                    f"get other data again. {SAME_DATA}"
+                )
 
     def _find_mesh(self, objects: dict[str, Any]) -> Mesh | None:
         """Return the mesh if the job has one or the script has used FSDP2, and prepare for it."""

@@ -89,8 +89,8 @@ class ScriptChecks:
             self._steps.with_untrained_batch.clear()
             say(
                 "the first step has taken more batches than it has trained on. If something reads "
-                "the loader ahead, such as a prefetcher, a fault skips these batches: read it "
-                "directly, and pass num_workers= and pin_memory=True instead"
+                "the loader ahead, such as a prefetcher, a fault skips these batches: write "
+                "job.loader(Prefetcher(DataLoader(...))) instead"
             )
 
     def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:

@@ -39,7 +39,7 @@ from resilient.state import settings
 from resilient.state.gather import gather_words
 from resilient.state.objects import Replicated
 from resilient.state.rank_state import EpochStart
-from resilient.state.rng import Generators, set_seed
+from resilient.state.rng import set_seed
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
 from resilient.training.result import Result
@@ -345,12 +345,8 @@ class Epochs(Replicated):
         self.close()
         self._rank_state.set_anchor("batches")
         if not self._is_within_batches or self._rank_state.epoch_start is None:
-            now = self._context.random_state.read()
-            drawn = (
-                b"" if old == new else old for old, new in zip(start.generators, now, strict=True)
-            )
-            rates = self._protected.read_rates(start)
-            start = replace(start, generators=Generators(*drawn), rates=rates)
+            drawn = start.generators.without(self._context.random_state.read())
+            start = replace(start, generators=drawn, rates=self._protected.read_rates(start))
             self._rank_state.epoch_start = start
         elif not self._steps.has_committed:  # the restored state has the changes of this code
             # Another rate is a new setting, unless it may follow from the newer model or step.

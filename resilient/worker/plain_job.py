@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from resilient.check.records import TRIAL_SEED, Trial
 from resilient.data.loader import arguments_of
+from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.frameworks import accelerate
@@ -90,6 +91,8 @@ class PlainJob:
         seed: int = 0,
         **options: Any,
     ) -> DataLoader:
+        if (prefetcher := Prefetcher.find(dataset)) is not None:
+            dataset = prefetcher.plain
         if isinstance(dataset, DataLoader):
             dataset, batch_size, options = arguments_of(dataset)
         known = signature(DataLoader.__init__).parameters
@@ -105,6 +108,7 @@ class PlainJob:
             options[name] = DividedSampler(sampler)
         loader: Any = PlainLoader(dataset, batch_size, **options)
         loader.accumulate, loader.first_world_size = accumulate, self.world_size
+        loader.prefetcher = prefetcher
         return loader
 
     def epochs(self, num_epochs: int | None = None, *, max_steps: int | None = None) -> Any:
@@ -216,14 +220,17 @@ class DividedSampler:
         return getattr(self._sampler, name)
 
 
-class PlainLoader(DataLoader):
+class PlainLoader(WithPrefetcher, DataLoader):
     """Torch's DataLoader, with the attributes that a script may read from `job.loader`."""
 
     accumulate = 1
     num_done, batch_weight, step_due, is_at_end = 0, 0, True, False
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
-        for number, batch in enumerate(super().__iter__(), 1):
+        batches: Iterator[Any] = super().__iter__()
+        if self.prefetcher is not None:
+            batches = self.prefetcher.over(batches, len(self))
+        for number, batch in enumerate(batches, 1):
             self.is_at_end = number == len(self)
             self.step_due = self.is_at_end or number % self.accumulate == 0
             size = self.batch_size or 1

@@ -18,7 +18,7 @@ class Hooks:
     has_unused_batch = False
 
     def __init__(self) -> None:
-        self.epoch = 0
+        self.epoch, self.random_state = 0, b""
         self.batches: list[GlobalBatch] = []
         self.num_skipped = self.num_passes = 0
         self.is_aborted = False
@@ -92,5 +92,6 @@ def joined(lists: Iterable[Any]) -> list[Any]:
 def hand_over(old: JobLoader, new: JobLoader) -> JobLoader:
     """Let a new loader continue at the position of the old one, and return it."""
     new._hooks.epoch = old._hooks.epoch  # type: ignore[misc]
+    new._hooks.random_state = old._hooks.random_state
     new.load_state_dict(old.state_dict())
     return new

@@ -56,6 +56,9 @@ class PlainJob:
             options.pop(name, None)
         if _has_accelerator():  # `accelerator.prepare` divides the loader
             return DataLoader(data, batch_size, shuffle, **options)
+        if hasattr(data, "loader"):  # a prefetcher, whose DataLoader has a DistributedSampler
+            data.step_due, data.num_done = True, 0
+            return data
         if isinstance(data, DataLoader):
             return type(data)(self._part_of(data.dataset), data.batch_size)
         if isinstance(data, IterableDataset):

@@ -721,8 +721,9 @@ def workers_see_a_change_of_the_data(job):
 
 @row("rank=0,step=17", differs_on_fewer=RANDOM)
 def persistent_workers(job):
-    """The loader draws a seed only in the first epoch, which the dropout shows."""
-    loader = job.loader(Points(), 4, shuffle=True, num_workers=2, persistent_workers=True)
+    """The loader draws a seed only in the first epoch, which the dropout shows. The workers go on
+    with their random numbers in each epoch."""
+    loader = job.loader(Noisy(), 4, shuffle=True, num_workers=2, persistent_workers=True)
     return fit(job, DDP(net(nn.Dropout(0.3))), loader)
 
 
@@ -754,9 +755,35 @@ def augmentation_in_the_rank(job):
     return fit(job, DDP(net()), job.loader(Noisy(), 4))
 
 
-@row("rank=0,step=19", differs_on_fewer=RANDOM, draws_in_workers=True)
-def augmentation_in_workers(job):
-    return fit(job, DDP(net()), job.loader(Noisy(), 4, num_workers=2))
+class Jitter:
+    """Prepares each batch one step early, and draws random numbers for it."""
+
+    strength = 0.0
+
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        ready = []
+        for ids, inputs, labels in self.loader:
+            ready.append((ids, inputs + self.strength * torch.randn_like(inputs), labels))
+            if len(ready) > 1:
+                yield ready.pop(0)
+        yield from ready
+
+
+@row("rank=0,step=19", differs_on_fewer=RANDOM)
+def augmentation_in_workers_and_in_a_prefetcher(job):
+    torch.manual_seed(job.rank)
+    data = Noisy()
+    loader = job.loader(
+        Jitter(DataLoader(data, 4, sampler=DistributedSampler(data), num_workers=2))
+    )
+
+    def before_epoch(epoch):
+        loader.strength = 0.1 * epoch
+
+    return fit(job, DDP(net(nn.Dropout(0.3))), loader, before_epoch=before_epoch)
 
 
 def fit_and_evaluate(job, held_out):

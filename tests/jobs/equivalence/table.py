@@ -29,8 +29,6 @@ class Row:
         is_quick: whether `make test` runs the script on two ranks.
         needs: the modules that it imports, besides torch.
         differs_on_fewer: the reason why fewer ranks compute another model from the same samples.
-        draws_in_workers: whether data workers draw random numbers. These may differ from those of
-            the original, so the model is compared with that of the run without a fault.
         refusal: words of the line that ends the job in its first steps, because a recovery could
             not restore the state of this script. Such a row needs no `kill`.
     """
@@ -41,7 +39,6 @@ class Row:
     is_quick: bool = False
     needs: tuple[str, ...] = ()
     differs_on_fewer: str = ""
-    draws_in_workers: bool = False
     refusal: str = ""
 
     @property

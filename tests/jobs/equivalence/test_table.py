@@ -66,16 +66,14 @@ def test_without_a_fault(runs: Runs, row: Row, num_ranks: int) -> None:
     """A sum of two terms has only one result. On more ranks, the order of a sum may differ."""
     original, unbroken = runs.original(row, num_ranks), runs.unbroken(row, num_ranks)
     assert_same_course(unbroken, original)
-    if not row.draws_in_workers:
-        assert_same_states(unbroken, original, 0.0 if num_ranks == 2 else TOLERANCE)
+    assert_same_states(unbroken, original, 0.0 if num_ranks == 2 else TOLERANCE)
 
 
 @for_each(ROWS)
 def test_with_a_kill(runs: Runs, row: Row, num_ranks: int) -> None:
     original, killed = runs.original(row, num_ranks), runs.killed(row, num_ranks)
     assert_same_course(killed, original)
-    has_original_bits = num_ranks == 2 and not row.draws_in_workers
-    assert_same_states(killed, original if has_original_bits else runs.unbroken(row, num_ranks))
+    assert_same_states(killed, original if num_ranks == 2 else runs.unbroken(row, num_ranks))
 
 
 @for_each(ROWS)

@@ -1,0 +1,236 @@
+"""Prefetchers: objects of the script that read a DataLoader ahead, usually to copy to the GPU.
+
+A request for a batch commits a step, so nothing may read the loader of the job ahead. Therefore the
+loader of the job wraps the prefetcher, and not the other way round. During a pass, a *feed* takes
+the place of the DataLoader in the prefetcher. The position in the data counts only the batches that
+have come out of the prefetcher. So the batches that are still in it are loaded again after a fault.
+
+Loading such a batch may have drawn random numbers in an earlier step. So the rank keeps the states
+of the generators with which each of these batches began, and repeats the draws after a fault.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from torch.utils.data import DataLoader, Dataset
+
+from resilient.errors import ConfigError
+from resilient.state.marks import attributes_of
+from resilient.state.rng import Generators, RandomState
+from resilient.state.values import is_plain_object
+
+Tag = TypeVar("Tag")
+
+_MAX_DEPTH = 3
+_END = object()
+
+
+class Prefetcher:
+    """An iterable of the script that makes one batch of each batch of its DataLoader.
+
+    Attributes:
+        iterable: this object.
+        plain: its DataLoader.
+    """
+
+    def __init__(self, iterable: Any, owner: Any, attribute: str) -> None:
+        self.iterable, self._owner, self._attribute = iterable, owner, attribute
+        self.plain: DataLoader = getattr(owner, attribute)
+
+    @classmethod
+    def find(cls, value: Any) -> Prefetcher | None:
+        """Return the prefetcher if the value is an iterable with a DataLoader in an attribute.
+
+        Raises:
+            ConfigError: it has several DataLoaders.
+        """
+        places = list(_places_of_loaders(value, _MAX_DEPTH))
+        if len(places) > 1:
+            raise ConfigError(
+                f"job.loader() cannot divide the {len(places)} DataLoaders in this "
+                f"{type(value).__name__}: pass each of them to a job.loader() of its own, or join "
+                "their data with torch.utils.data.ConcatDataset"
+            )
+        return cls(value, *places[0]) if places else None
+
+    def over(self, batches: Iterator[Any], length: int) -> Generator[Any, None, None]:
+        """Yield the results of the wrapper for these batches, of which there are `length`."""
+        setattr(self._owner, self._attribute, _Feed(self, batches, length))
+        try:
+            yield from self.iterable
+        finally:
+            setattr(self._owner, self._attribute, self.plain)
+
+    def apply(self, data: Any) -> Any:
+        """Return the result of the wrapper for one batch. Nothing is read ahead."""
+        results = list(self.over(iter([data]), 1))
+        if len(results) != 1:
+            raise self.mistake()
+        return results[0]
+
+    def mistake(self) -> ConfigError:
+        """Return the error for a wrapper that is no prefetcher."""
+        return ConfigError(
+            f"job.loader() takes this {type(self.iterable).__name__} for a prefetcher, but it does "
+            "not make exactly one batch of each batch of its DataLoader in each pass. Pass the "
+            "DataLoader itself, and do the work of the wrapper in the loop"
+        )
+
+
+def _places_of_loaders(value: Any, depth: int) -> Iterator[tuple[Any, str]]:
+    """Yield the owner and the attribute of each DataLoader in a wrapper, or in a wrapper in it."""
+    is_data = isinstance(value, (Dataset, DataLoader)) or hasattr(type(value), "__getitem__")
+    if not depth or is_data or not is_plain_object(value) or not hasattr(type(value), "__iter__"):
+        return
+    for name, part in attributes_of(value).items():
+        if isinstance(part, DataLoader):
+            yield value, name
+        else:
+            yield from _places_of_loaders(part, depth - 1)
+
+
+class _Feed:
+    """Takes the place of the DataLoader in a prefetcher for one pass."""
+
+    def __init__(self, prefetcher: Prefetcher, batches: Iterator[Any], length: int) -> None:
+        self._prefetcher, self._unread, self._length = prefetcher, [batches], length
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self._unread:
+            raise self._prefetcher.mistake()
+        return self._unread.pop()
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self)["_prefetcher"].plain, name)
+
+
+class WithPrefetcher:
+    """Gives a loader the further attributes of its prefetcher, because it takes its place in the
+    script."""
+
+    prefetcher: Prefetcher | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self.prefetcher is None or name.startswith("__"):
+            return object.__getattribute__(self, name)  # raises the usual AttributeError
+        return getattr(self.prefetcher.iterable, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_own = self.prefetcher is None or name in vars(self) or hasattr(type(self), name)
+        if is_own or not hasattr(self, name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.prefetcher.iterable, name, value)  # type: ignore[union-attr]
+
+
+@dataclass
+class _Fetched(Generic[Tag]):
+    """A batch that is in the prefetcher.
+
+    Attributes:
+        generators: the states from which the loader and the prefetcher have drawn for this batch.
+    """
+
+    tag: Tag
+    generators: Generators
+
+
+class ReadAhead(Generic[Tag]):
+    """One pass through a prefetcher, which may read its feed in a thread of its own.
+
+    Args:
+        loads: yields each remaining batch with a tag. There are `length` of them.
+        earlier: the last result of `generators` before the first of these batches was taken.
+    """
+
+    def __init__(
+        self,
+        prefetcher: Prefetcher,
+        loads: Iterator[tuple[Any, Tag]],
+        length: int,
+        earlier: Iterable[Generators],
+    ) -> None:
+        self._prefetcher, self._loads = prefetcher, loads
+        self._results = prefetcher.over(self._feed(), length)
+        self._fetched: deque[_Fetched[Tag]] = deque()
+        self._random, self._earlier = RandomState(), deque(earlier)
+        # The states with which the training continues after the repeated draws.
+        self._resumed = self._random.read() if self._earlier else None
+        self._drawing: tuple[_Fetched[Tag], Generators] | None = None
+        self._thread, self._lock = threading.current_thread(), threading.RLock()
+        self._error: BaseException | None = None  # of a load in another thread
+
+    @property
+    def generators(self) -> Sequence[Generators]:
+        """The states with which each batch in the prefetcher began, or () if none has drawn."""
+        found = [its.generators for its in self._fetched.copy()]
+        return found if any(map(any, found)) else ()
+
+    def take(self) -> tuple[Any, Tag]:
+        """Return the next result of the prefetcher, and the tag of its batch.
+
+        Raises:
+            ConfigError: the prefetcher has dropped or added a batch.
+        """
+        try:
+            data = next(self._results, _END)
+        finally:
+            self._earlier.clear()
+            self._end_draws()
+        if data is _END or not self._fetched:
+            raise self._error or self._prefetcher.mistake()
+        return data, self._fetched.popleft().tag
+
+    def close(self) -> None:
+        """End the pass. A thread of the prefetcher loads nothing afterwards."""
+        self._loads = iter(())
+        with self._lock, closing(self._results):
+            self._error = None
+
+    def _feed(self) -> Iterator[Any]:
+        while True:
+            with self._lock:
+                data = self._fetch()
+            if data is _END:
+                return
+            yield data
+
+    def _fetch(self) -> Any:
+        # The draws of another thread have no fixed place among those of the training.
+        is_in_turn = threading.current_thread() is self._thread
+        if is_in_turn:
+            self._end_draws()
+            if self._earlier:
+                self._random.write(self._earlier.popleft())
+            before = self._random.read()
+        try:
+            data, tag = next(self._loads)
+        except StopIteration:
+            return _END
+        except BaseException as error:
+            if is_in_turn:
+                raise
+            self._error = error  # the end of its thread would leave the prefetcher waiting
+            return _END
+        self._fetched.append(fetched := _Fetched(tag, Generators()))
+        if is_in_turn:
+            self._drawing = fetched, before
+        return data
+
+    def _end_draws(self) -> None:
+        """Note from which generators the newest batch has drawn, because its work is done."""
+        if self._drawing is not None:
+            (fetched, before), self._drawing = self._drawing, None
+            fetched.generators = before.without(self._random.read())
+        if self._resumed is not None and not self._earlier:
+            self._random.write(self._resumed)
+            self._resumed = None
