@@ -132,8 +132,9 @@ class Checkup:
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
         if not self._options.fixed_size:
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
-        if lost := re.search(rf"{LOST_TENSORS}([\w, ]+)", "\n".join(self._notes)):
-            self._refute("objects without protection", f"DIFFER after a fault: {lost[1]}")
+        if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
+            names = ", ".join(sorted(lost))
+            self._refute("objects without protection", f"DIFFER after a fault: {names}")
         for note in dict.fromkeys(self._notes):
             print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
         verdict = "All runs match." if self._is_safe else "The script is not safe yet."

@@ -21,7 +21,7 @@ CUT = "cut"
 """The file with which a rank says that it has ended the train function early."""
 
 LOST_TENSORS = "A fault loses the tensors in "
-"""Begins the sentence in which a rank names unprotected objects that no record contains."""
+"""Begins the sentence in which a rank names an unprotected object that no record contains."""
 
 TRIAL_SEED = 1
 

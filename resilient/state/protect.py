@@ -543,6 +543,14 @@ class Protected:
             self._new_settings = kept | new
         return dict(now.items() - first.items())
 
+    def describe_dropped_rates(self, start: EpochStart) -> list[str]:
+        """Return in words the changed hyperparameters that `read_rates` has not kept."""
+        assert self._registry is not None
+        before = settings.settings_of(load(start.schedules), with_schedulers=False) | start.rates
+        now = settings.settings_of(self._registry.read_schedules(), with_schedulers=False)
+        dropped = settings.changed(before | (self._new_settings or {}), now)
+        return settings.describe(before, dropped)
+
     def note_changes(self, changes: list[str]) -> None:
         """Note in words how the script differs from the checkpoint of an earlier start."""
         self._changes += changes

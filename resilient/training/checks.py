@@ -1,7 +1,7 @@
 """Finds mistakes in a script in the first steps of a job, before a fault can do harm.
 
 The checks only read. A mistake that would certainly change the training ends the job. Variables
-that may or may not matter get one message; see carried.py.
+that may or may not matter get one line each; see carried.py.
 """
 
 from __future__ import annotations
@@ -74,11 +74,11 @@ class ScriptChecks:
         if self._steps.step == 2 and self._is_first_rank:
             self._check_read_ahead()
         if self._carried is not None:
-            message = self._carried.look(sys._getframe(), self._steps.step)
-            if message is not None:
+            lines = self._carried.look(sys._getframe(), self._steps.step)
+            if lines is not None:
                 self._carried = None
-            if message:
-                say(message)
+            for line in lines or ():
+                say(line)
 
     def _check_read_ahead(self) -> None:
         """Say so if only the first step has taken a batch without training on it.

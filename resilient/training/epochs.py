@@ -308,7 +308,11 @@ class Epochs(Replicated):
 
     def note_use_of_progress(self) -> None:
         """Note that the script uses the model or the step, which are newer in repeated code."""
-        self._has_used_progress |= self.repeated_step is not None
+        if self._start is None or self.repeated_step is None or self._has_used_progress:
+            return
+        self._has_used_progress = True
+        if self._generation_context.resume_point.is_start:  # the rates so far are settings
+            self._protected.read_rates(self._start, keeps_new=True)
 
     def may_train(self, place: str) -> bool:
         """Return whether the script may train on a new iterator over a protected loader.
@@ -352,10 +356,22 @@ class Epochs(Replicated):
             # Another rate is a new setting, unless it may follow from the newer model or step.
             if self._generation_context.resume_point.is_start:
                 rates = self._protected.read_rates(start, keeps_new=not self._has_used_progress)
+                self._name_late_rates(start)
                 self._rank_state.epoch_start = replace(self._rank_state.epoch_start, rates=rates)
             self._rewind()
         self._protected.begin_batches()
         self._steps.begin_batches()
+
+    def _name_late_rates(self, start: EpochStart) -> None:
+        """Say which other rates of the code before the batches have no effect in this epoch."""
+        changes = self._protected.describe_dropped_rates(start)
+        if changes and self._generation_context.rank == 0:
+            say(
+                f"the code before the batches sets other values than when this epoch began: "
+                f"{'; '.join(changes)}. They may follow from the newer job.step or model, which it "
+                "has read first. So the old values hold until the next epoch. To change them now, "
+                "set them before this code reads job.step or calls the model"
+            )
 
     def has_only_looked(self, place: str) -> None:
         """Note that the script has dropped an iterator, and is still before its batches."""

@@ -146,9 +146,11 @@ class Job:
 
         Args:
             dataset: the whole data, which is the same on every rank. It is a map-style or an
-                iterable data set, or a DataLoader, whose arguments are then used. It can also be a
-                function `make(shard, num_shards, epoch)` that returns the samples of one shard.
-                Iterable data must give the same samples each time.
+                iterable data set, or a DataLoader, whose arguments are then used. It can be a
+                prefetcher, which is an iterable that keeps a DataLoader in an attribute, and makes
+                one batch of each of its batches. The loader then has its attributes, too. It can
+                also be a function `make(shard, num_shards, epoch)` that returns the samples of one
+                shard. Iterable data must give the same samples each time.
             batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
                 ranks. None means that each item of the data is a ready batch. Fewer ranks then
                 get more batches, so write `if loader.step_due:` before `optimizer.step()`.
@@ -166,9 +168,9 @@ class Job:
             num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
                 the data has this number of shards. By default, it is the number of ranks with
                 which the job began.
-            seed: the seed for the order of the samples, and for all random numbers in data workers
-                and in iterable data, on which `torch.manual_seed` has no effect. With `exact=True`,
-                it is the seed for all random numbers of a step.
+            seed: the seed for the order of the samples, and for all random numbers in iterable
+                data. With tensor or pipeline parallelism, it also seeds the data workers. With
+                `exact=True`, it is the seed for all random numbers of a step.
             state_every: number of steps after which the ranks exchange the `state_dict()` of
                 iterable data. A rank that takes over a shard continues from there.
             options: other arguments of a `DataLoader`. A `sampler` or `batch_sampler` with the

@@ -732,6 +732,7 @@ class _Worker:
         self._prepare_disk(start, predecessor)
         is_new = context.device is None
         device = context.device or self._take_device(start.local_rank)
+        self._rewind_generators()
         self._watcher.enter(device)
         context.injector.reached("joining", context.step)
         check = functools.partial(context.check, start.generation)
@@ -775,6 +776,7 @@ class _Worker:
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
+        self._unseeded = unseeded.with_device(self._unseeded)
         return device
 
     def _connect(self, order: wire.Start | wire.Donate, check: Callable[[], None]) -> Any:
@@ -810,13 +812,18 @@ class _Worker:
             client.leave()
             client.page.act(Activity.WAITING)
 
-    def _prepare(self, start: wire.Start) -> None:
-        """Reset the random number generators. If the job begins at step 0, drop the old modules."""
+    def _rewind_generators(self) -> None:
+        """Give the generators the states of the first call, because the set-up may draw from them.
+        That of the device exists only after the device was chosen."""
         context = self._context
         if context.first_random_state is None:
             context.first_random_state = context.random_state.read()
-        else:  # the function may draw random numbers before `job.protect`
+        else:
             context.random_state.write(context.first_random_state)
+
+    def _prepare(self, start: wire.Start) -> None:
+        """Drop the old modules if the job begins at step 0."""
+        context = self._context
         if start.resume_point.kind in (ResumeKind.MEMORY, ResumeKind.DISK):
             return
         context.builds.drop()

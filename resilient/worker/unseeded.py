@@ -31,6 +31,19 @@ def find() -> frozenset[str]:
     return frozenset(name for name, its in _first.items() if _follows(now.get(name), its))
 
 
+def with_device(unseeded: frozenset[str]) -> frozenset[str]:
+    """Add the generator of the current device to a result of `find`, unless it has a seed.
+
+    It did not exist at `begin`. But `torch.manual_seed` seeds the CPU, too, and the seed that torch
+    chooses by itself is almost never as short as that of a script.
+    """
+    torch = sys.modules["torch"]
+    module = torch.get_device_module() if torch.accelerator.is_available() else None
+    if "torch" not in unseeded or not hasattr(module, "initial_seed"):
+        return unseeded
+    return unseeded | {"device"} if module.initial_seed() >> 32 else unseeded  # type: ignore[union-attr]
+
+
 def _read() -> dict[str, Any]:
     """Return the seed of torch, and the words of the other generators, which forget their seeds."""
     found: dict[str, Any] = {"python": random.getstate()[1][:_BLOCK_WORDS]}

@@ -1,4 +1,4 @@
-"""One message names the variables that a loop carries from step to step without protection."""
+"""One line each names the variables that a loop carries from step to step without protection."""
 
 from __future__ import annotations
 
@@ -81,16 +81,47 @@ def careless(job, loader, protect, step, model, groups):
             average.weight.lerp_(model.module.weight.detach(), 0.5)
         has_improved, best = total < best, min(best, total)
         history.append(best)
+    return history
+
+
+def names_in(text: str) -> list[str]:
+    return sorted(re.findall(r"carries (\w+) from step to step", text))
 
 
 def test_each_kind_of_carried_variable_is_named_once(capfd):
-    (line,) = said_by(capfd, careless).splitlines()
-    assert line.startswith(f"resilient: {__file__}:{careless.__code__.co_firstlineno + 5}: ")
-    names = re.search(r"carries (.*?) from step to step", line)[1].split(", ")
+    text = said_by(capfd, careless)
     expected = "total best has_improved meter history draws values average LOSSES"
-    assert sorted(names) == sorted(expected.split())
-    assert "stats = resilient.State(best=math.inf, has_improved=False, total=0.0)" in line
-    assert re.search(r"job.protect\(\.\.\., stats=stats, .*meter=meter", line)
+    assert names_in(text) == sorted(expected.split()) and len(text.splitlines()) == 9
+    assert text.startswith(f"resilient: {__file__}:{careless.__code__.co_firstlineno + 5}: ")
+    assert re.search(r"carries best .* in a resilient.State", text)
+    assert re.search(r"carries meter .* Pass it to job.protect\(\)\n", text)
+    assert re.search(r"carries average .* loses the tensors in average\n", text)
+
+
+def noisy(job, loader, protect, step, model, groups):
+    count = job.step
+    if not groups:
+        count = int(__file__.split("-")[1])
+    protect()
+    for _ in job.epochs(2):
+        began_s = ended_s = time.time()
+        num_samples, num_lines, times, rate = 0, 0, [], 0.1
+        for index, x in enumerate(loader):
+            for group in groups:
+                group["lr"] = rate / (1 + count)
+            step(x * (ended_s >= began_s))
+            count, rate, ended_s = count + 1, rate / 2, time.time()
+            times.append(time.time() - began_s)
+            num_samples += len(x)
+            speed = num_samples / sum(times)
+            if num_lines % 2:
+                print(index, speed)
+            num_lines += 2 * index
+
+
+def test_clocks_logs_and_counters_that_follow_the_job_are_not_named(capfd):
+    text = said_by(capfd, noisy)
+    assert names_in(text) == ["rate"] and len(text.splitlines()) == 1
 
 
 def forgets_its_state(job, loader, protect, step, model, groups):
@@ -104,7 +135,7 @@ def forgets_its_state(job, loader, protect, step, model, groups):
 
 
 def test_a_state_that_is_not_protected_is_named(capfd):
-    assert "job.protect(..., stats=stats)" in said_by(capfd, forgets_its_state)
+    assert names_in(said_by(capfd, forgets_its_state)) == ["stats"]
 
 
 def careful(job, loader, protect, step, model, groups):
@@ -152,7 +183,7 @@ def with_helpers(job, loader, protect, step, model, groups):
 
 
 def test_helper_functions_and_generators_count(capfd):
-    assert "resilient.State(total=0.0, num_samples=0)" in said_by(capfd, with_helpers)
+    assert names_in(said_by(capfd, with_helpers)) == ["num_samples", "total"]
 
 
 def enumerated(job, loader, protect, step, model, groups):
@@ -189,7 +220,7 @@ def test_a_loop_without_a_loader(capfd):
             job.commit()
 
     main()
-    assert "resilient.State(inputs=torch.randn(4, 4))" in capfd.readouterr().err
+    assert names_in(capfd.readouterr().err) == ["inputs"]
 
 
 def test_the_check_keeps_no_batch_alive(capfd):

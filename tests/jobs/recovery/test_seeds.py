@@ -15,17 +15,18 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 numpy.random.rand(1000), torch.rand(3)  # numbers of the preamble are no seed
 if "seeded" in sys.argv:
-    random.seed(7)
+    random.seed(7), torch.cuda.manual_seed_all(7)
 
 @resilient.train
 def main(job):
     drawn = f"{random.random()} {numpy.random.rand()} {torch.rand(1, dtype=float).item()}"
+    drawn += f" {torch.rand(1, dtype=float, device=job.device).item()}"
     print(f"drawn {job.rank} {drawn}\\n", end="", flush=True)
-    model = DDP(torch.nn.Linear(4, 1))
+    model = DDP(torch.nn.Linear(4, 1).to(job.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.protect(model=model, optimizer=optimizer)
     while job.step < int(sys.argv[1]):
-        model(torch.ones(4)).sum().backward()
+        model(torch.ones(4, device=job.device)).sum().backward()
         optimizer.step()
         job.commit()
 
@@ -44,8 +45,8 @@ def drawn_in(*runs: Run) -> list[tuple[float, ...]]:
     return [by_rank[rank].pop() for rank in "01"]
 
 
-@pytest.mark.cpu_only
-def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_path):
+@pytest.mark.any_device
+def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_path, device):
     def run(*options: str, arguments: tuple[str, ...]) -> Run:
         script = shared_script(SCRIPT)
         return launch(*options, script=script, arguments=arguments, num_ranks=2).wait()
@@ -55,4 +56,6 @@ def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_p
     zero, one = drawn_in(first, run(disk, f"{kill}6", arguments=("8",)))
     other_zero, other_one = drawn_in(run(f"{kill}2", "--replace=no", arguments=("4", "seeded")))
     assert other_zero[0] == other_one[0] == random.Random(7).random()
-    assert len({*zero, *one, *other_zero, *other_one}) == 11, "all other numbers differ"
+    is_seeded = other_zero[3] == other_one[3]
+    assert is_seeded == (device == "cuda"), "the seed of the GPU holds"
+    assert len({*zero, *one, *other_zero, *other_one}) == 15 - is_seeded, "all other numbers differ"

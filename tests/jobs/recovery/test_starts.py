@@ -422,7 +422,7 @@ def test_the_last_checkpoint_has_the_last_step_whatever_the_script_does_next(lau
 
 
 RATE_OF_STEP = """
-import torch, resilient
+import sys, torch, resilient
 
 @resilient.train
 def main(job):
@@ -431,10 +431,11 @@ def main(job):
     loader = job.loader(torch.ones(4, 1), 1)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs(1):
+        optimizer.param_groups[0]["weight_decay"] = float(sys.argv[1])
         print("from", job.step)
         optimizer.param_groups[0]["lr"] = 1 / (1 + job.step)
         for x in loader:
-            print(optimizer.param_groups[0]["lr"])
+            print(optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["weight_decay"])
             if job.step == 1:
                 job.stop()
             model(x).backward()
@@ -447,5 +448,8 @@ main()
 @pytest.mark.cpu_only
 def test_a_rate_that_follows_from_the_newer_step_is_no_new_setting(launch, shared_script, tmp_path):
     script, disk = shared_script(RATE_OF_STEP), f"--checkpoint-dir={tmp_path / 'disk'}"
-    outputs = [launch(disk, script=script, num_ranks=1).wait().stdout for _ in range(2)]
-    assert outputs == ["from 0\n1.0\n1.0\n", "from 2\n1.0\n1.0\n"]
+    runs = [launch(disk, script=script, arguments=(its,), num_ranks=1).wait() for its in "12"]
+    outputs = [run.stdout for run in runs]
+    assert outputs == ["from 0\n1.0 1.0\n1.0 1.0\n", "from 2\n1.0 2.0\n1.0 2.0\n"]
+    (line,) = lines_with("until the next epoch", runs[1])
+    assert "lr is 0.3333333333333333 and was 1.0" in line and "weight_decay" not in line
