@@ -6,7 +6,8 @@ the place of the DataLoader in the prefetcher. The position in the data counts o
 have come out of the prefetcher. So the batches that are still in it are loaded again after a fault.
 
 Loading such a batch may have drawn random numbers in an earlier step. So the rank keeps the states
-of the generators with which each of these batches began, and repeats the draws after a fault.
+of the generators with which each of these batches began, and repeats the draws after a fault. This
+covers a prefetcher that draws for a batch when it fetches it, or when it yields it.
 """
 
 from __future__ import annotations

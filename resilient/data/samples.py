@@ -34,7 +34,7 @@ NUM_ROWS = 64
 
 _NUM_ITEMS = 8  # the number of items that are read from a container in an entry
 _MAX_PARTS = 64  # the number of items of a container that are searched for columns
-_MAX_DEPTH = 4
+_MAX_DEPTH = 3
 
 _first: dict[int, int] = {}
 """The first checksum of each living data set, by its id. A data set that outlives a fault may have
@@ -47,28 +47,32 @@ def checksum_of_samples(dataset: Any, samplers: Iterable[Any] = ()) -> int:
     return _crc([_of_dataset(dataset), [_rows(its) for its in indices if _is_column(its)]])
 
 
-def _of_dataset(dataset: Any, depth: int = _MAX_DEPTH) -> int:
-    if id(dataset) in _first:
-        return _first[id(dataset)]
+def _of_dataset(dataset: Any, outer: tuple[int, ...] = ()) -> int:
+    """Return the checksum of a data set. `outer` has the ids of the data sets around it."""
+    if id(dataset) in _first or id(dataset) in outer:
+        return _first.get(id(dataset), 0)
     length = -1
     with suppress(Exception):  # an inner data set need not have a length
         length = len(dataset)
-    checksum = _crc(sorted(_columns(dataset, length, depth, is_root=True)))
+    if _is_column(dataset):
+        checksum = _crc(_rows(dataset))
+    else:
+        checksum = _crc(sorted(_columns(dataset, length, (*outer, id(dataset)), _MAX_DEPTH)))
     with suppress(TypeError):  # a list has no weak references
         weakref.finalize(dataset, _first.pop, id(dataset), None).atexit = False
         _first[id(dataset)] = checksum
     return checksum
 
 
-def _columns(value: Any, length: int, depth: int, *, is_root: bool = False) -> Iterator[int]:
+def _columns(value: Any, length: int, outer: tuple[int, ...], depth: int) -> Iterator[int]:
     """Yield a checksum for each column of this length in a value, and for each inner data set."""
-    if _is_column(value) and (is_root or len(value) == length):
-        yield _crc(_rows(value))
-    elif not is_root and (isinstance(value, Dataset) or _is_table(value)):
-        yield _of_dataset(value, depth - 1) if depth else 0
-    elif depth:
-        for part in _parts(value):
-            yield from _columns(part, length, depth - 1)
+    for part in _parts(value) if depth else ():
+        if _is_column(part) and len(part) == length:
+            yield _crc(_rows(part))
+        elif isinstance(part, Dataset) or _is_table(part):
+            yield _of_dataset(part, outer)
+        else:
+            yield from _columns(part, length, outer, depth - 1)
 
 
 def _parts(value: Any) -> list[Any]:

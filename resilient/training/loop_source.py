@@ -120,13 +120,35 @@ def may_be_lost(function: ast.FunctionDef, name: str, loop: Loop, tree: ast.Modu
     """
     is_global = any(isinstance(n, ast.Global) and name in n.names for n in ast.walk(function))
     values = [
-        ast.unparse(node.value)
+        _value_of(name, node)
         for node in [*(tree.body if is_global else ()), *ast.walk(function)]
         if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None
         if name in stored(node) and node.lineno < loop.lineno
     ]
     has_value = bool(values) or name in stored(function.args)
-    return has_value and not any(map(_MAY_BEGIN_AGAIN.search, values))
+    if not has_value or any(map(_MAY_BEGIN_AGAIN.search, values)):
+        return False
+    return name in stored(*(its for its in loop.body if not _holds_from_now_on(its, loop)))
+
+
+def _value_of(name: str, node: Any) -> str:
+    """Return the source of the value that an assignment gives to a variable."""
+    target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+    pairs = zip(getattr(target, "elts", ()), getattr(node.value, "elts", ()), strict=False)
+    return ast.unparse(next((value for its, value in pairs if name in stored(its)), node.value))
+
+
+def _holds_from_now_on(node: ast.stmt, loop: Loop) -> bool:
+    """Return whether this is code such as `if index >= last: size = rest`. It sets the same values
+    again in each later turn of the loop, also after a fault."""
+    if not isinstance(node, ast.If) or node.orelse or not isinstance(loop, ast.For):
+        return False
+    test = node.test
+    if not isinstance(test, ast.Compare) or not isinstance(test.ops[0], (ast.Gt, ast.GtE)):
+        return False
+    counter = getattr(loop.target, "elts", [loop.target])[0]
+    is_counted = ast.unparse(test.left) == ast.unparse(counter)
+    return is_counted and not _read(*test.comparators, *node.body) & stored(loop)
 
 
 def only_logged(function: ast.FunctionDef) -> Names:

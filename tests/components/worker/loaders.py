@@ -56,6 +56,7 @@ def make_loader(
     rank: int = 0,
     world_size: int = 1,
     exact: bool = False,
+    is_shared: bool = False,
     shards: Shards | None = None,
     **options: Any,
 ) -> JobLoader:
@@ -67,7 +68,7 @@ def make_loader(
     kept = {} if shards is None else shards
     context = LoaderContext(
         hooks or Hooks(), (rank, world_size), True, exact, world_size, {}, lambda: kept
-    )
+    )._replace(is_shared=is_shared)
     return JobLoader(context, dataset, batch_size, **options)
 
 

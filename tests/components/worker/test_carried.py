@@ -100,16 +100,19 @@ def test_each_kind_of_carried_variable_is_named_once(capfd):
 
 def noisy(job, loader, protect, step, model, groups):
     count = job.step
+    sign = 1
     if not groups:
         count = int(__file__.split("-")[1])
     protect()
-    for _ in job.epochs(2):
+    for epoch in job.epochs(2):
+        if epoch >= 1:
+            sign = -1
         began_s = ended_s = time.time()
         num_samples, num_lines, times, rate = 0, 0, [], 0.1
         for index, x in enumerate(loader):
             for group in groups:
                 group["lr"] = rate / (1 + count)
-            step(x * (ended_s >= began_s))
+            step(sign * x * (ended_s >= began_s))
             count, rate, ended_s = count + 1, rate / 2, time.time()
             times.append(time.time() - began_s)
             num_samples += len(x)

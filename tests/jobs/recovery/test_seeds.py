@@ -1,4 +1,5 @@
-"""The set-up draws the same numbers in each process that gets a rank, and in a later start."""
+"""The set-up draws the same numbers in each process that gets a rank, and in a later start. The
+job notices if the set-up gives the loader other data nevertheless."""
 
 from __future__ import annotations
 
@@ -8,6 +9,7 @@ from collections import defaultdict
 import pytest
 
 from tests.jobs.recovery.harness import Run
+from tests.support.forms import slow
 
 SCRIPT = """
 import random, sys, numpy, torch, resilient
@@ -59,3 +61,40 @@ def test_the_first_random_state_belongs_to_the_rank(launch, shared_script, tmp_p
     is_seeded = other_zero[3] == other_one[3]
     assert is_seeded == (device == "cuda"), "the seed of the GPU holds"
     assert len({*zero, *one, *other_zero, *other_one}) == 15 - is_seeded, "all other numbers differ"
+
+
+SPLIT = """
+import os, sys, torch, resilient
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+@resilient.train
+def main(job):
+    seed = [os.getpid()]  # as if it came from the clock
+    if "shared" in sys.argv:
+        torch.distributed.broadcast_object_list(seed)
+    draw = torch.Generator().manual_seed(seed[0])
+    data, _ = torch.utils.data.random_split(torch.ones(40, 4), [16, 24], draw)
+    model = DDP(torch.nn.Linear(4, 1))
+    optimizer, loader = torch.optim.SGD(model.parameters()), job.loader(data, 2)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x).sum().backward()
+            optimizer.step()
+
+main()
+"""
+
+
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(
+    ("seed", "code", "words"),
+    [
+        ("shared", 2, "data has other samples or another order"),
+        slow("own", 0, "the ranks have given loader different data"),
+    ],
+)
+def test_another_split_of_the_data_is_noticed(launch, shared_script, seed, code, words):
+    script, kill = shared_script(SPLIT), "--inject=kill:rank=0,step=2"
+    run = launch(kill, script=script, arguments=(seed,), num_ranks=2).wait()
+    assert run.code == code and run.stderr.count(words) == 1, run.text()
