@@ -199,6 +199,12 @@ class Checkup:
         # More than two gradients can be added in different orders.
         allows_rounding = self._demand.allows_rounding or self._num_ranks > 2
         demand = replace(self._demand, allows_rounding=allows_rounding, is_like=False)
+        if heading.has_random_data and heading.has_seeded_workers:
+            demand = replace(demand, roles=frozenset({Role.RATE}))
+            self._notes.append(
+                "The data workers of plain torch draw other random numbers. To compare the "
+                "parameters of this run, too, check the script with num_workers=0."
+            )
         trial = msgspec.structs.replace(self._trial, is_plain=True, num_steps=len(reference.steps))
         self._compare(title, "plain", reference, demand, trial)
 

@@ -60,6 +60,7 @@ class Heading(msgspec.Struct, frozen=True):
         step: the step from which the generation continues.
         has_loader: the script protects a loader of the job.
         has_random_data: the data set or `collate_fn` draws random numbers.
+        has_seeded_workers: the loader has data workers, and gives each batch a seed.
         not_plain: a feature of the script that plain torch does not have; "" if there is none.
     """
 
@@ -68,6 +69,7 @@ class Heading(msgspec.Struct, frozen=True):
     has_batch_norm: bool = False
     has_loader: bool = False
     has_random_data: bool = False
+    has_seeded_workers: bool = False
     not_plain: str = ""
 
 

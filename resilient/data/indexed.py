@@ -68,7 +68,7 @@ class _Pass:
         num_batches: number of batches in each shard.
         accumulate: number of rounds in a step. The last step may have fewer.
         is_even, is_batched: see `Shuffler` and `Loading`.
-        is_seeded: each microbatch has its own seed, because it must not depend on the rank.
+        trains: the loader is protected.
     """
 
     shard: Callable[[int], list[Any]]
@@ -79,7 +79,7 @@ class _Pass:
     epoch: int
     is_even: bool
     is_batched: bool
-    is_seeded: bool
+    trains: bool
 
     @property
     def num_steps(self) -> int:
@@ -95,10 +95,11 @@ class _Pass:
         num_batches = len(rounds) * dealer.num_shards
         runs = runs_of(dealer.world_size, num_batches) if self.division.exact else ()
         before = step * dealer.num_microbatches(self.accumulate)
+        is_seeded = self.trains and self.division.seeds_each_batch
         requests = [
             LoadRequest(
                 before + place,
-                microbatch_seed(seed, microbatch.number) if self.is_seeded else None,
+                microbatch_seed(seed, microbatch.number) if is_seeded else None,
                 indices[place],
                 is_checked=self.division.exact and self.epoch == step == microbatch.number == 0,
             )
@@ -315,8 +316,7 @@ class Indexed:
         num_batches = len(shard(0 if is_moved else division.replica % dealer.num_shards))
         return _Pass(
             shard, num_batches, dealer, division.accumulate if trains else 1, division,
-            position.epoch, shuffler.is_even, self._loading.is_batched,
-            trains and (division.exact or division.is_shared),
+            position.epoch, shuffler.is_even, self._loading.is_batched, trains,
         )  # fmt: skip
 
     def _check_movable(self, *, must: bool, says: bool) -> None:

@@ -42,6 +42,12 @@ class Division:
         return self.global_batch_size // ((self.batch_size or 1) * self.accumulate)
 
     @property
+    def seeds_each_batch(self) -> bool:
+        """Whether the random numbers of data workers must not depend on the rank, because a whole
+        batch can move to another rank, or because several ranks get it."""
+        return self.needs_step_due or self.is_shared
+
+    @property
     def needs_step_due(self) -> bool:
         """Whether the number of local batches in a step depends on the number of replicas."""
         return self.exact or self.whole_batches or self.max_batch_size is not None

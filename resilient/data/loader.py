@@ -119,12 +119,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if prefetcher is not None:
             dataset = prefetcher.plain
         if isinstance(dataset, DataLoader):
-            kind = type(dataset) if is_stateful(dataset) else kind
-            if type(dataset).__iter__ is not kind.__iter__:
-                raise ConfigError(
-                    f"job.loader() takes the place of this {type(dataset).__name__}: pass its data "
-                    "set and its arguments"
-                )
+            kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
         _check_numbers(
@@ -457,6 +452,17 @@ def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
     if loader.batch_size is None and loader.batch_sampler is not None:
         return loader.dataset, 1, options | {"batch_sampler": loader.batch_sampler}
     return loader.dataset, loader.batch_size, options | {"sampler": loader.sampler}
+
+
+def _class_of(loader: DataLoader) -> type[DataLoader]:
+    """Return the class for the loaders of shards, or raise ConfigError if there is none."""
+    kind = type(loader) if is_stateful(loader) else DataLoader
+    if type(loader).__iter__ is not kind.__iter__:
+        raise ConfigError(
+            f"job.loader() takes the place of this {type(loader).__name__}: pass its data set and "
+            "its arguments"
+        )
+    return kind
 
 
 def _check_options(options: dict[str, Any]) -> None:

@@ -6,8 +6,9 @@ the place of the DataLoader in the prefetcher. The position in the data counts o
 have come out of the prefetcher. So the batches that are still in it are loaded again after a fault.
 
 Loading such a batch may have drawn random numbers in an earlier step. So the rank keeps the states
-of the generators with which each of these batches began, and repeats the draws after a fault. This
-covers a prefetcher that draws for a batch when it fetches it, or when it yields it.
+of the generators with which each of these batches began, and repeats the draws after a fault. The
+draws of a batch are those up to the next fetch. If a prefetcher draws for a batch at a later time,
+the last batches of an epoch can get other numbers after a fault.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -49,7 +50,7 @@ class Prefetcher:
         """Return the prefetcher if the value is an iterable with a DataLoader in an attribute.
 
         Raises:
-            ConfigError: it has several DataLoaders.
+            ConfigError: it has several DataLoaders, or another length than its DataLoader.
         """
         places = list(_places_of_loaders(value, _MAX_DEPTH))
         if len(places) > 1:
@@ -58,7 +59,13 @@ class Prefetcher:
                 f"{type(value).__name__}: pass each of them to a job.loader() of its own, or join "
                 "their data with torch.utils.data.ConcatDataset"
             )
-        return cls(value, *places[0]) if places else None
+        if not places:
+            return None
+        found = cls(value, *places[0])
+        with suppress(TypeError):  # either one may have no length
+            if len(value) != len(found.plain):
+                raise found.mistake()
+        return found
 
     def over(self, batches: Iterator[Any], length: int) -> Generator[Any, None, None]:
         """Yield the results of the wrapper for these batches, of which there are `length`."""
@@ -80,7 +87,7 @@ class Prefetcher:
         return ConfigError(
             f"job.loader() takes this {type(self.iterable).__name__} for a prefetcher, but it does "
             "not make exactly one batch of each batch of its DataLoader in each pass. Pass the "
-            "DataLoader itself, and do the work of the wrapper in the loop"
+            "DataLoader itself and do this work in the loop, or write an IterableDataset"
         )
 
 

@@ -33,7 +33,7 @@ from resilient.state.objects import State
 from resilient.state.values import is_generator
 from resilient.torch_private.tensors import version_of
 from resilient.training.loop_source import (
-    Liveness,
+    LiveVariables,
     Loop,
     Names,
     is_written,
@@ -94,7 +94,7 @@ class CarriedVariables:
         if type(local) is dict:  # before Python 3.13, this copy would keep the batch alive
             for name in stored(loops[0]):
                 local.pop(name, None)
-        live = Liveness()
+        live = LiveVariables()
         live.before(function.body, frozenset())
         # An object that an outer loop creates does not exist at `job.protect`.
         made_late = stored(loops[0], *(function.body if self._has_loop else ()))

@@ -169,7 +169,8 @@ class Job:
                 the data has this number of shards. By default, it is the number of ranks with
                 which the job began.
             seed: the seed for the order of the samples, and for all random numbers in iterable
-                data. With tensor or pipeline parallelism, it also seeds the data workers. With
+                data. Data workers draw what they draw under torchrun, unless batches keep their
+                size on fewer ranks, or a replica has several ranks. They use this seed then. With
                 `exact=True`, it is the seed for all random numbers of a step.
             state_every: number of steps after which the ranks exchange the `state_dict()` of
                 iterable data. A rank that takes over a shard continues from there.

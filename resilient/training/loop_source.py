@@ -23,7 +23,7 @@ Loop = ast.For | ast.While
 Names = frozenset[str]
 
 
-class Liveness:
+class LiveVariables:
     """Finds the variables that a function may read before it sets them.
 
     A `for` loop counts as one with at least one item, because a fault repeats its last item.

@@ -114,6 +114,9 @@ class Recorder:
             has_batch_norm=any(hasattr(part, "running_mean") for part in parts),
             has_loader=bool(loaders),
             has_random_data=any(map(self._draws_random_numbers, loaders)),
+            has_seeded_workers=any(
+                its.num_workers and its.source.division.seeds_each_batch for its in loaders
+            ),
             not_plain=next((name for name, is_used in features.items() if is_used), ""),
         )
         self._write(heading)

@@ -77,7 +77,7 @@ class Threaded(Wrapper):
 LOADERS = {
     "persistent workers": lambda: DataLoader(Noisy(), 2, num_workers=2, persistent_workers=True),
     "two batches ahead": lambda: Wrapper(DataLoader(Noisy(), 2), depth=2),
-    "two wrappers": lambda: Wrapper(Preloading(DataLoader(Noisy(), 2)), depth=0),
+    "two wrappers": lambda: Wrapper(Wrapper(DataLoader(Noisy(), 2)), depth=0),
     "an iterator with a worker": lambda: Preloading(DataLoader(Noisy(), 2, num_workers=1)),
     "a thread": lambda: Threaded(DataLoader(Noisy(), 2, num_workers=1)),
 }
@@ -178,6 +178,12 @@ def test_a_wrapper_that_changes_the_number_of_batches_is_refused(batches_of):
         list(make_loader(Other(DataLoader(range(8), 2)), None))
 
 
-def test_a_wrapper_of_several_loaders_is_refused():
+def test_a_wrapper_of_another_length_or_of_several_loaders_is_refused_at_once():
+    class Short(Wrapper):
+        def __len__(self) -> int:
+            return 3
+
+    with pytest.raises(ConfigError, match="this Short for a prefetcher"):
+        make_loader(Short(DataLoader(range(8))), None)
     with pytest.raises(ConfigError, match="the 2 DataLoaders in this Wrapper"):
         make_loader(Wrapper(DataLoader(range(8)), DataLoader(range(8))), None)

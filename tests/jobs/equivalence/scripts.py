@@ -772,7 +772,7 @@ class Jitter:
         yield from ready
 
 
-@row("rank=0,step=19", differs_on_fewer=RANDOM)
+@row("rank=0,step=19,at=after-step", differs_on_fewer=RANDOM)
 def augmentation_in_workers_and_in_a_prefetcher(job):
     torch.manual_seed(job.rank)
     data = Noisy()

@@ -41,7 +41,8 @@ class Settings:
         new_rate: is set after the checkpoint is loaded.
         epoch_rate: each epoch begins with this rate, divided by its number.
         counts: protect one more value.
-        varies: use dropout, and let evaluations change the rate.
+        varies: use dropout, add noise in a data worker and in a prefetcher, and let evaluations
+            change the rate.
     """
 
     epochs: int = 2
@@ -59,6 +60,22 @@ class Settings:
     varies: bool = False
 
 
+def with_noise(samples: list[tuple[torch.Tensor]]) -> tuple[torch.Tensor]:
+    return (torch.stack([x + 0.1 * torch.randn(4) for (x,) in samples]),)
+
+
+class Prefetcher:
+    def __init__(self, loader: DataLoader) -> None:
+        self.loader = loader
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self):
+        batches = itertools.chain((with_noise(list(zip(x))) for (x,) in self.loader), [None])
+        return (batch for batch, _ in itertools.pairwise(batches))
+
+
 class Training:
     def __init__(self, settings: Settings, device: torch.device) -> None:
         self.settings, self.device = settings, device
@@ -70,6 +87,12 @@ class Training:
         self.best = copy.deepcopy(self.net.state_dict())  # as if the first weights were the best
         self.optimizer = getattr(torch.optim, settings.kind)(self.model.parameters(), settings.rate)
         torch.manual_seed(dist.get_rank())
+
+    def make_loader(self) -> DataLoader | Prefetcher:
+        self.sampler = DistributedSampler(self.data)
+        options = {"num_workers": 1, "collate_fn": with_noise} if self.settings.varies else {}
+        loader = DataLoader(self.data, self.settings.batch_size, sampler=self.sampler, **options)
+        return Prefetcher(loader) if self.settings.varies else loader
 
     def set_rate(self, rate: float) -> None:
         if rate:
@@ -108,13 +131,14 @@ def bytes_read() -> int:
 def main(job: resilient.Job, bytes_before: int) -> None:
     settings = Settings(**ARGS.settings)
     its = Training(settings, job.device)
-    loader = job.loader(its.data, settings.batch_size, shuffle=True, accumulate=settings.accumulate)
+    loader = job.loader(its.make_loader(), accumulate=settings.accumulate)
     counter = resilient.State(num_steps=0) if settings.counts else None
     job.every(TASK_EVERY, its.evaluate)
     job.protect(model=its.model, optimizer=its.optimizer, loader=loader, counter=counter)
     (ARGS.out / f"read-{job.rank}").write_text(str(bytes_read() - bytes_before))
     its.set_rate(settings.new_rate)
     for epoch in job.epochs(settings.epochs):
+        its.sampler.set_epoch(epoch)
         its.set_rate(settings.epoch_rate / (epoch + 1))
         for (x,) in loader:
             stops.pass_step(ARGS.out, job.step)
@@ -140,10 +164,9 @@ def start_with_torch(settings: Settings, saved: dict | None, out: Path) -> dict:
         its.optimizer.load_state_dict(saved["optimizer"])
         step, epoch, num_done = saved["position"]
     its.set_rate(settings.new_rate)
-    sampler = DistributedSampler(its.data)
-    loader = DataLoader(its.data, settings.batch_size, sampler=sampler)
+    loader = its.make_loader()
     while epoch < settings.epochs and step != settings.stop_at:
-        sampler.set_epoch(epoch)
+        its.sampler.set_epoch(epoch)
         its.set_rate(settings.epoch_rate / (epoch + 1))
         batches = itertools.islice(enumerate(loader, 1), num_done * settings.accumulate, None)
         for number, (x,) in batches:
