@@ -27,7 +27,7 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from resilient.control.cluster.hang_detector import Limits
-from resilient.control.model import Config, Outcome
+from resilient.control.model import START_S, Config, Outcome
 from resilient.errors import ConfigError
 from resilient.health import custom_checks, machine_file
 from resilient.health.link_verdicts import retry_s
@@ -280,8 +280,10 @@ def _make_config(
     args: argparse.Namespace, times: dict[str, Any], hang_timeout_s: float | None
 ) -> Config:
     min_nodes, max_nodes = map(int, args.nnodes.split(":"))
+    start_timeout_s = args.start_timeout
     if hang_timeout_s is not None:
         times = {**times, "last_source_timeout_s": hang_timeout_s}
+        start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
     config = Config(
         min_world_size=args.min_world_size,
         num_spares=args.spares,
@@ -289,7 +291,7 @@ def _make_config(
         max_restarts=args.max_restarts,
         interrupt_timeout_s=args.interrupt_timeout,
         kill_timeout_s=args.kill_timeout,
-        start_timeout_s=args.start_timeout,
+        start_timeout_s=start_timeout_s,
         rendezvous_timeout_s=args.rendezvous_timeout,
         grace_s=args.shutdown_timeout or 0.001,  # as with torchrun, 0 kills the workers at once
         persists=bool(args.checkpoint_dir),

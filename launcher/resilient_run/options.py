@@ -395,8 +395,10 @@ TABLE = {
            "generation has ended, while the model is built and restored. If only --hang-timeout is "
            "a number, it is at least 300.", read=_positive),
     Option("--start-timeout SECONDS", JOB, "The time for all workers to reach the train function, "
-           "from the first one on. The imports before the start, and a transfer of "
-           "--checkpoint-copy-to, may stand still for as long.", default=600, read=_positive),
+           "from the first one on. Without it, they get at least as long as with torchrun. If only "
+           "--hang-timeout is a number, it is at least 600. The imports before the start, and a "
+           "transfer of --checkpoint-copy-to, may stand still for as long, or else for 600 s.",
+           read=_positive),
     Option("--interrupt-timeout SECONDS", JOB, "The time to leave the train function after a "
            "fault. Then the worker is killed.", default=5),
     Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "

@@ -104,11 +104,13 @@ class WorkerReady(Message, frozen=True):
     Attributes:
         persisted_step: the newest step that is complete on disk, if there is one.
         parallel: the meshes that the train function allows; None if it asks for none.
+        timeout_s: the longest timeout of the script's process groups so far.
     """
 
     worker: Worker
     persisted_step: int | None = None
     parallel: Parallel | None = None
+    timeout_s: float = 0.0
 
 
 class WorkerJoined(Message, frozen=True):
@@ -127,11 +129,13 @@ class WorkerRestored(Message, frozen=True):
 
     set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
     so that the events of the other ranks are equal and can be merged.
+    timeout_s: see `WorkerReady`.
     """
 
     worker: Worker
     generation: int
     set_up_s: float | None = None
+    timeout_s: float = 0.0
 
 
 class WorkerStepped(Message, frozen=True):
@@ -252,6 +256,7 @@ class WorkersStill(Message, frozen=True):
         waiting: the ranks of the node, if each has been in one wait for the learned time.
         step, age_s: their lowest step, and the shortest of their waits.
         debugged: the workers that are in a debugger.
+        stopped: the workers that a signal has stopped in their preamble for the learned time.
     """
 
     generation: int
@@ -259,6 +264,7 @@ class WorkersStill(Message, frozen=True):
     step: int = 0
     age_s: float = 0.0
     debugged: tuple[Worker, ...] = ()
+    stopped: tuple[Worker, ...] = ()
 
 
 class StacksRead(Message, frozen=True):

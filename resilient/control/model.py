@@ -68,6 +68,10 @@ cannot have spares, because a spare has no rank yet."""
 DEVICE_LOST_EXIT_CODE = 71
 SIGKILL_STATUS = -9
 
+TORCH_TIMEOUT_S = 1800.0  # the default of a process group
+START_S = 600.0
+"""The usual time in which a process starts, including its imports and its preamble."""
+
 
 class Status(Enum):
     """The current activity of a living worker."""
@@ -649,7 +653,8 @@ class Config(Struct, frozen=True):
             excluded.
         start_timeout_s: the time from the first worker that reaches the train function to the last
             one, at the start of the job. Late workers are killed and replaced. A recovery waits
-            this long for replacements without which the job cannot continue.
+            this long for replacements without which the job cannot continue. None: the user has
+            set no limit; see job/late_workers.py.
         rendezvous_timeout_s: how long a recovery waits for replacements, before the world shrinks.
         last_source_timeout_s: extra time to leave the generation for ranks that have the only copy
             of the state. If their node may not have heard of the generation, they get
@@ -679,7 +684,7 @@ class Config(Struct, frozen=True):
     max_generations_without_progress: int = 3
     interrupt_timeout_s: float = 5.0
     kill_timeout_s: float = 10.0
-    start_timeout_s: float = 600.0
+    start_timeout_s: float | None = START_S
     rendezvous_timeout_s: float = 60.0
     last_source_timeout_s: float = 30.0
     grace_s: float = 30.0
@@ -694,6 +699,11 @@ class Config(Struct, frozen=True):
     orphan_timeout_s: float = 300.0
     lease_s: float = 10.0
     node_test_timeout_s: float = 0.0
+
+    @property
+    def start_s(self) -> float:
+        """The time in which a process is expected to start."""
+        return self.start_timeout_s or START_S
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""

@@ -204,6 +204,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         num_restarts: number of restarts before any worker reached a train function.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
             it is known.
+        script_timeout_s: the longest timeout of the script's process groups that is known.
         committed_step: the newest step that any worker is known to have committed.
         persisted_step: the newest step that is known to be complete on disk.
         damaged_steps: the checkpoints that were found damaged since the last committed step.
@@ -248,6 +249,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     can_have_spares: bool = True
     num_restarts: int = 0
     usual_step_s: float | None = None
+    script_timeout_s: float = 0.0
     committed_step: int = 0
     persisted_step: int | None = None
     damaged_steps: tuple[int, ...] = ()
@@ -296,7 +298,7 @@ class GenerationState(Struct, frozen=True):
         has_devices: its ranks train on devices of their own, such as GPUs.
         pause_reason: why its ranks were told to pause; "" if they were not.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
-        debugged_until_s: until when a rank counts as being in a debugger.
+        debugged_until_s: until when a worker counts as being in a debugger.
         test: the newest node test.
         tested: for the nodes without a rank that were tested, whether they have passed. A test
             may also show nothing about a node.

@@ -49,7 +49,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
-_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED = range(13, 17)
+_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 
 # Index of the first record. A record has four words: sequence number, step, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 4
@@ -210,6 +210,8 @@ class Page:
         self._words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
         self._words[_WAITED_MS] = int(1e3 * sight.waited_s)
         self._words[_IS_DEBUGGED] = sight.is_debugged
+        self._words[_IS_IN_VOTE] = sight.is_in_vote
+        self._words[_WAITS_FOR_DATA] = sight.waits_for_data
         self._words[_LOOKED_NS] = int(1e9 * sight.looked_s)
 
     def _write_text(self, offset: int, text: str) -> None:
@@ -294,7 +296,8 @@ class Page:
         if not words[_LOOKED_NS]:
             return Sight()
         times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
-        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET))
+        kinds = bool(words[_IS_IN_VOTE]), bool(words[_WAITS_FOR_DATA])
+        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET), *kinds)
 
     def _text(self, offset: int) -> str:
         return self._map[offset : offset + _TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")

@@ -58,6 +58,7 @@ from torch.utils.hooks import RemovableHandle
 from resilient import imports
 from resilient.control import events as ev
 from resilient.control.model import Mismatch
+from resilient.devices import timeouts
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
@@ -330,8 +331,10 @@ class Steps:
         if self.phase is StepPhase.BUILDING:  # else the script has read a batch before `protect`
             self._move(StepPhase.STEPPING)
         self._context.page.act(Activity.TRAINING)
-        generation = self._generation_context.generation
-        self._context.client.send(ev.WorkerRestored(wire.SELF, generation, self.set_up_s))
+        generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
+        self._context.client.send(
+            ev.WorkerRestored(wire.SELF, generation, self.set_up_s, timeout_s)
+        )
 
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""

@@ -12,6 +12,9 @@ The preamble may also call `init_process_group`. The first processes of a job me
 that starts later would wait for ever, so it gets a group without connections. Either group ends
 when the train function is called.
 
+The watcher begins only with the train function, because an unmodified script must get no further
+thread. Until then, this module tells the agent when `pdb` waits for its user.
+
 The module imports no torch, because it also runs in the interpreter of an unmodified script.
 """
 
@@ -20,12 +23,16 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable, Collection
+from contextlib import closing
 from typing import Any
 
+from resilient.control.cluster.hang_detector import Sight
 from resilient.control.model import NEEDS_RANK
 from resilient.errors import ConfigError
 from resilient.imports import is_of_script
+from resilient.ipc.page import Page
 from resilient.ipc.startup import Handover
 from resilient.ipc.wire import Start
 from resilient.stderr import write
@@ -73,6 +80,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
 
     os.environ.__class__ = Environment
     _undo.append(lambda: setattr(os.environ, "__class__", _PLAIN))
+    _report_debugger(handover.page_fd)
     if handover.is_late:
         _replace_init(needs_rank)
 
@@ -111,6 +119,26 @@ def _note(key: str) -> None:
     global _rank_read
     if key == "RANK" and _rank_read is None and os.environ["RANK"].isdigit():
         _rank_read = int(os.environ["RANK"])
+
+
+def _report_debugger(page_fd: int) -> None:
+    """Show on the progress page when the script is at the prompt of `pdb` or of a subclass."""
+    import pdb
+
+    interaction, pid = pdb.Pdb.interaction, os.getpid()
+
+    def interact(*args: Any, **kwargs: Any) -> Any:
+        if os.getpid() != pid:
+            return interaction(*args, **kwargs)
+        with closing(Page(os.dup(page_fd))) as page:
+            page.show(Sight(time.monotonic(), is_debugged=True))
+            try:
+                return interaction(*args, **kwargs)
+            finally:
+                page.show(Sight())
+
+    pdb.Pdb.interaction = interact  # type: ignore[method-assign]
+    _undo.append(lambda: setattr(pdb.Pdb, "interaction", interaction))
 
 
 def _replace_init(needs_rank: Callable[[str], None]) -> None:

@@ -631,7 +631,8 @@ class _Worker:
         if variables := imports.variables_of_script(NETWORK_PREFIXES):
             client.send(wire.NetworkVariables(variables))
         if reports:
-            client.send(ev.WorkerReady(wire.SELF, self._persisted_step(), context.parallel))
+            step, timeout_s = self._persisted_step(), timeouts.longest_s()
+            client.send(ev.WorkerReady(wire.SELF, step, context.parallel, timeout_s))
 
     def _next_order(
         self,

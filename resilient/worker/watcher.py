@@ -26,9 +26,11 @@ from contextlib import suppress
 from types import FrameType
 
 import torch
+from torch.utils.data import DataLoader
 
 from resilient import imports
-from resilient.control.cluster.hang_detector import QUANTUM_S, TORCH_TIMEOUT_S, Activity, Sight
+from resilient.control.cluster.hang_detector import QUANTUM_S, Activity, Sight
+from resilient.data.workers import Loader
 from resilient.devices import timeouts
 from resilient.ipc.page import Page
 from resilient.torch_private import flight_recorder, waits
@@ -49,6 +51,7 @@ _WAITING_MODULES = frozenset(
     }
 )
 """The modules in which each long call into C++ is a collective."""
+_LOADERS = frozenset({DataLoader.__module__, Loader.__module__})
 _VOTES = Votes.__module__
 _IDLE = (Activity.STARTING, Activity.WAITING, Activity.FINISHED)
 
@@ -84,11 +87,11 @@ class Watcher:
                 self._page.show(Sight(now_s))
             else:  # a pause of the whole process does not count, as in the detector
                 passed_s = min(now_s - looked_s, QUANTUM_S)
-                self._page.show(self._look(reading.activity, now_s, passed_s))
+                self._page.show(self._look(now_s, passed_s))
             progress_ns, looked_s = reading.progress_ns, now_s
 
-    def _look(self, activity: Activity, now_s: float, passed_s: float) -> Sight:
-        calls, place = _stack_of(self._thread)
+    def _look(self, now_s: float, passed_s: float) -> Sight:
+        calls, place, depth = _stack_of(self._thread)
         modules = [module for module, _ in calls]
         is_reported = waits.__name__ in modules
         is_in_one_call = not self._interpreter.has_run() and self._thread is threading.main_thread()
@@ -99,15 +102,14 @@ class Watcher:
         is_clear |= waits.is_reducer_waiting and modules[:1] == [torch.autograd.graph.__name__]
         if not is_same or not (is_clear or self._may_wait_for_device()):
             self._waited_s = self._asked_at_s = 0.0
-        timeout_s = timeouts.longest_s()
-        if activity is Activity.RESTORING or (activity is Activity.SECTION and _VOTES in modules):
-            timeout_s = max(timeout_s, TORCH_TIMEOUT_S)  # under torchrun, nobody may wait here
         return Sight(
             now_s,
             waited_s=self._waited_s if is_clear or self._asked_at_s else 0.0,
-            timeout_s=timeout_s,
+            timeout_s=timeouts.longest_s(),
             is_debugged=not _DEBUGGERS.isdisjoint(calls),
             place=place,
+            is_in_vote=_VOTES in modules,
+            waits_for_data=not _LOADERS.isdisjoint(modules[:depth]),
         )
 
     def _may_wait_for_device(self) -> bool:
@@ -139,16 +141,18 @@ def _is_busy(device: torch.device) -> bool:
     return not torch.accelerator.current_stream(device).query()
 
 
-def _stack_of(thread: threading.Thread) -> tuple[list[tuple[str, str]], str]:
-    """Return the module and the function of each frame, innermost first, and the innermost line of
-    the script."""
+def _stack_of(thread: threading.Thread) -> tuple[list[tuple[str, str]], str, int | None]:
+    """Return the module and the function of each frame, innermost first, the innermost line of the
+    script, and the number of frames that this line has called."""
     top: FrameType | None = sys._current_frames().get(thread.ident or 0)
-    calls, place = [], ""
+    calls: list[tuple[str, str]] = []
+    place, depth = "", None
     for frame, line in traceback.walk_stack(top) if top else ():
         calls.append((str(frame.f_globals.get("__name__")), frame.f_code.co_name))
         if not place and imports.is_of_script(frame):
             place = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{line})"
-    return calls, place
+            depth = len(calls) - 1
+    return calls, place, depth
 
 
 class _InterpreterProbe:

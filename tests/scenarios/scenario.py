@@ -40,6 +40,8 @@ of each that is inside on these nodes (on all, if none is named).
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     waiting w0 w1                each has been in one wait for the learned time
     debugged w0                  it is in a debugger
+    stopped w0                   a signal has stopped it in its preamble for the learned time
+    ready w0 timeout=7200        the script has this timeout; "restored" takes it, too
     stacks 0:load 1:waits:all_reduce 2:stopped
                                  where these ranks are, according to their stacks
     tested n0 n1 !n2             n0 has passed the node test with n1, and has failed it with n2;
@@ -386,9 +388,13 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "node-left": _node_left,
     "in-memory": _in_memory,
     "store": lambda line, _: ev.StoreOpened(int(line.words[0]), "127.0.0.1", 1),
-    "ready": lambda line, _: ev.WorkerReady(line.worker(), line.number("persisted")),
+    "ready": lambda line, _: ev.WorkerReady(
+        line.worker(), line.number("persisted"), timeout_s=line.number("timeout", 0)
+    ),
     "joined": lambda line, state: ev.WorkerJoined(line.worker(), _generation(line, state)),
-    "restored": lambda line, state: ev.WorkerRestored(line.worker(), _generation(line, state)),
+    "restored": lambda line, state: ev.WorkerRestored(
+        line.worker(), _generation(line, state), timeout_s=line.number("timeout", 0)
+    ),
     "stepped": lambda line, state: ev.WorkerStepped(
         line.worker(), _generation(line, state), line.number("step")
     ),
@@ -402,6 +408,9 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     ),
     "debugged": lambda line, state: ev.WorkersStill(
         _generation(line, state), (), debugged=(line.worker(),)
+    ),
+    "stopped": lambda line, state: ev.WorkersStill(
+        _generation(line, state), (), stopped=(line.worker(),)
     ),
     "stacks": _stacks,
     "slow": lambda line, state: ev.WorkerSlow(
@@ -435,7 +444,9 @@ def parse_config(words: list[str]) -> Config:
         if kind is bool:
             values[name] = value == "yes"
         else:
-            values[name] = None if value == "none" else (float if kind is float else int)(value)
+            values[name] = (
+                None if value == "none" else (float if name.endswith("_s") else int)(value)
+            )
     return Config(**values)
 
 

@@ -25,7 +25,7 @@ from typing import Any
 from resilient.control import events as ev
 from resilient.control.cluster import leader, node
 from resilient.control.cluster import log as ch
-from resilient.control.job import failover
+from resilient.control.job import failover, late_workers
 from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.job.standby import readiness
 from resilient.control.model import FaultKind, Machine, Outcome, Phase, Plan, Slot, Status, WaitKind
@@ -126,7 +126,7 @@ class Agent:
             newest=lambda: self.pool.newest_checkpoint,
             say=self.console.say,
             stored=lambda step: self.journal.add_bucket_step(time.monotonic(), step),
-            timeout_s=options.config.start_timeout_s,
+            timeout_s=options.config.start_s,
         )
         self.records = MachineRecords(options.machine_file, self.console.say)
         self.has_seen_end = self.was_stopped = False
@@ -248,7 +248,7 @@ class Agent:
     async def _wait_for_imports(self, is_warm: asyncio.Future[None]) -> None:
         """Wait until the zygote can fork workers. End this node if the zygote is stuck."""
         modules = ", ".join(("torch", *self.options.launch.preload))
-        timeout_s = self.options.config.start_timeout_s
+        timeout_s = self.options.config.start_s
         is_stuck = self.loop.create_task(wait_until_stuck(self.zygote.pid, timeout_s))
         try:
             await self._wait_for(f"{ZYGOTE} to import {modules}", is_warm, is_stuck)
@@ -665,7 +665,8 @@ class Agent:
         if self.state.incarnation is None or self.state.waits_s is not None:
             return "the rendezvous to give this node a lease"
         if job is not None and job.wait is not None and job.wait.kind not in WHILE_TRAINING:
-            return job.wait.text
+            is_for_workers = job.wait.kind is WaitKind.WORKERS
+            return late_workers.in_words(job) if is_for_workers else job.wait.text
         if self.state.newest_plan is None or (self.pool.managed and self.state.plan is None):
             return "the leader to give ranks to this node"
         if self._expects_train_function and self.pool.processes and not self.pool.managed:

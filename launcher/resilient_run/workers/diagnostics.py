@@ -39,6 +39,21 @@ def is_stopped(pid: int | None) -> bool:
     return process_state(pid) == STOPPED
 
 
+def has_stopped_child(pid: int | None) -> bool:
+    """Return whether a signal has stopped a descendant. A fork server is between a rank and its
+    data workers."""
+    return any(is_stopped(child) or has_stopped_child(child) for child in children(pid))
+
+
+def children(pid: int | None) -> list[int]:
+    """Return the processes that the main thread of this process has started."""
+    try:
+        with open(f"/proc/{pid}/task/{pid}/children") as file:
+            return [int(child) for child in file.read().split()]
+    except (OSError, ValueError):
+        return []
+
+
 def describe_state(pid: int | None) -> str:
     """Return why the process does not run, or "" if the kernel does not say it."""
     return _STATES.get(process_state(pid), "")

@@ -27,6 +27,7 @@ def pulse(process: WorkerProcess) -> Pulse:
     sight, state = process.page.sight(), ""
     if time.monotonic() - sight.looked_s > SILENT_S:
         state = diagnostics.process_state(process.pid)
+    lacks_data = sight.waits_for_data and diagnostics.has_stopped_child(process.pid)
     return Pulse(
         process.worker,
         reading.generation,
@@ -37,7 +38,7 @@ def pulse(process: WorkerProcess) -> Pulse:
         section=reading.section,
         section_timeout_s=reading.section_timeout_ns / 1e9,
         ticks=reading.ticks,
-        is_stopped=state == diagnostics.STOPPED,
+        is_stopped=state == diagnostics.STOPPED or lacks_data,
         sight=sight._replace(is_debugged=True) if state == diagnostics.TRACED else sight,
     )
 

@@ -80,7 +80,9 @@ async def read(
         if stack is None:
             state = diagnostics.describe_state(process.pid) or "hanging at an unknown place"
             stack = RankStack(rank, state=state)
-        if stack.function == _DATA_LOADER:
+        if process.page.sight().waits_for_data and diagnostics.has_stopped_child(process.pid):
+            stack = RankStack(rank, state="waiting for a data worker that is stopped (SIGSTOP)")
+        elif stack.function == _DATA_LOADER:
             stack = await _in_data_process(process, rank) or stack
         elif process.ready and not stack.waits and not stack.state:
             unclear[rank] = process
@@ -124,7 +126,7 @@ async def _in_data_process(process: WorkerProcess, rank: int) -> RankStack | Non
     These processes have inherited the signal handler, and the file. They write one after another.
     """
     path = process.logs.stacks
-    for pid in _children(process.pid):
+    for pid in diagnostics.children(process.pid):
         if diagnostics.describe_state(pid) or not _handles_signal(pid):
             continue
         was = size(path)
@@ -135,13 +137,6 @@ async def _in_data_process(process: WorkerProcess, rank: int) -> RankStack | Non
         if stack is not None and stack.function != _DATA_LOADER:
             return stack
     return None
-
-
-def _children(pid: int | None) -> list[int]:
-    try:
-        return [int(child) for child in _text_after(f"/proc/{pid}/task/{pid}/children", 0).split()]
-    except ValueError:
-        return []
 
 
 def _handles_signal(pid: int | None) -> bool:

@@ -3,13 +3,15 @@
 **Work is never ended sooner than torch would end it, unless it is certainly stuck.** A rank hangs
 in these cases, whether it is in the set-up, in a step or in a section:
 
-* A signal has stopped its process for the *learned time*.
+* A signal has stopped its process, or a data worker for which it waits, for the *learned time*.
 * Every rank has been in one wait for the learned time (worker/watcher.py). A node knows only its
   own ranks, so it reports them, and the leader draws the conclusion (job/stalls.py).
 * Another rank has waited for it as long as the process groups of the script allow.
 * It has made no progress for a time that the user has set.
 
-Nothing hangs while a rank is in a debugger.
+Nothing hangs while a rank is in a debugger. Where only the runtime makes a rank wait, it may wait
+at least for the default of torch. The leader decides about the preamble (job/late_workers.py), so a
+node only reports which of its workers are stopped or debugged there.
 
 Only time that the agent has *observed* counts against a worker. Between two observations, at most
 `QUANTUM_S` is added to the time without progress of each worker, however long the pause was. So if
@@ -51,7 +53,7 @@ from statistics import median
 from typing import NamedTuple
 
 from resilient.control.events import PaceMeasured, WorkersHung, WorkersStill
-from resilient.control.model import Worker
+from resilient.control.model import START_S, TORCH_TIMEOUT_S, Worker
 
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
 LONGEST_STEPS = 3.0  # or this many times the longest recent step, if that is more
@@ -62,14 +64,9 @@ NUM_RECENT = 64  # number of steps from which the usual step time (the median) i
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
 QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
 FIRST_STEP_S = 300.0
-TORCH_TIMEOUT_S = 1800.0  # the default of a process group
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
 EPSILON_S = 1e-9
-
-START_S = 600.0
-"""How many seconds a rank may take to start the script again in a new process. The limit is long,
-because this process may have the only copy of the state."""
 
 
 class Activity(IntEnum):
@@ -118,6 +115,8 @@ class Sight(NamedTuple):
         waited_s: for how long the thread has been in one wait for other ranks or for its device.
         timeout_s: how long torch would let it wait.
         is_debugged: it is in a debugger.
+        is_in_vote: it waits for the other ranks in a vote of the runtime.
+        waits_for_data: it waits in a data loader, and runs no code of the script there.
         place: the innermost line of the script, as "validate (train.py:40)", or "".
     """
 
@@ -126,6 +125,8 @@ class Sight(NamedTuple):
     timeout_s: float = TORCH_TIMEOUT_S
     is_debugged: bool = False
     place: str = ""
+    is_in_vote: bool = False
+    waits_for_data: bool = False
 
 
 _UNSEEN = Sight()
@@ -143,7 +144,7 @@ class Pulse:
         commit_s: time of the newest commit; 0 before the first one.
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
-        is_stopped: a signal has stopped the process.
+        is_stopped: a signal has stopped the process, or a data worker for which it waits.
     """
 
     worker: Worker
@@ -248,6 +249,7 @@ class Detector:
         self._period_began_s: float | None = None
         self._reported_pace_s: float | None = None
         self._suspected = False  # the last generation ended because of a suspected hang
+        self._stopped_at_s: dict[Worker, float] = {}  # in the preamble, in observed time
         self._reported_still: tuple[object, float] = None, 0.0  # which workers, and when
         self._longest_work_s = 0.0  # the longest work that was reported to the user
 
@@ -341,8 +343,20 @@ class Detector:
             for known in self._watched.values():
                 known.moved_at_s, known.is_unusual = self._observed_s, True
         cases = [case for pulse in members if (case := self._case(pulse, now_s))]
-        still = self._still(cases, debugged, now_s)
+        still = self._still(cases, debugged, self._stopped_in_preamble(pulses), now_s)
         return Findings(self._verdict(cases, now_s), self._pace(), still, self._long_work(cases))
+
+    def _stopped_in_preamble(self, pulses: list[Pulse]) -> tuple[Worker, ...]:
+        """Return the workers that have been stopped in their preamble for the learned time."""
+        self._stopped_at_s = {
+            pulse.worker: self._stopped_at_s.get(pulse.worker, self._observed_s)
+            for pulse in pulses
+            if pulse.is_stopped and pulse.activity is Activity.STARTING and not pulse.ticks
+        }
+        if not self._stopped_at_s or self.limits.is_off:
+            return ()
+        latest_s = self._observed_s - self.step_timeout_s
+        return tuple(worker for worker, at_s in self._stopped_at_s.items() if at_s <= latest_s)
 
     def _take(self, pulse: Pulse, now_s: float, counted_s: float) -> None:
         """Note whether the worker has made progress since the last reading, and how long its step
@@ -419,12 +433,13 @@ class Detector:
     def _with_timeout_of_script(self, pulse: Pulse, stall_s: float, now_s: float) -> _Case:
         """Return the case of a worker for which the user has set no limit."""
         sight = pulse.sight
-        learned_s, timeout_s = self.step_timeout_s, max(sight.timeout_s, self.step_timeout_s)
+        allowed_s = _allowed_wait_s(pulse)
+        learned_s, timeout_s = self.step_timeout_s, max(allowed_s, self.step_timeout_s)
         if not self._has_stepped(pulse):
             # After a fault, the survivors also wait for a new process to start and to compile.
             learned_s = max(learned_s, self._first_step_s)
             start_s = START_S if pulse.activity is Activity.JOINING else self._longest_start_s
-            timeout_s = max(sight.timeout_s, FLOOR_S) + start_s
+            timeout_s = max(allowed_s, FLOOR_S) + start_s
         timeout_s = max(timeout_s, pulse.section_timeout_s)
         unseen_s = min(stall_s, now_s - sight.looked_s) if sight.looked_s else 0.0
         waited_s = min(stall_s, sight.waited_s) if unseen_s < STALE_S else 0.0
@@ -463,7 +478,7 @@ class Detector:
             return _Case(pulse, stall_s, limit_s, True)  # it only has to read its order
         if not hang_s and not self.limits.first_step_timeout_s:
             return _Case(pulse, stall_s, inf, False)
-        if not entered:  # the script starts again in a new process
+        if not entered:  # the script starts again in a new process, which may have the only state
             return _Case(pulse, stall_s, max(limit_s, START_S), True)
         repeats = pulse.worker in self._suspects and pulse.activity not in _ENTERING
         if hang_s and repeats and (self._longest_start_s or self._recent):
@@ -495,7 +510,11 @@ class Detector:
         )
 
     def _still(
-        self, cases: list[_Case], debugged: tuple[Worker, ...], now_s: float
+        self,
+        cases: list[_Case],
+        debugged: tuple[Worker, ...],
+        stopped: tuple[Worker, ...],
+        now_s: float,
     ) -> WorkersStill | None:
         """Return the workers that stand still, if they have changed or a report is due."""
         waiting = [case for case in cases if case.waited_s >= case.learned_s - EPSILON_S]
@@ -503,15 +522,15 @@ class Detector:
             waiting = []
         workers = tuple(case.pulse.worker for case in waiting)
         before, reported_s = self._reported_still
-        if (workers, debugged) == before and now_s < reported_s + REPEAT_S:
+        if (workers, debugged, stopped) == before and now_s < reported_s + REPEAT_S:
             return None
-        self._reported_still = (workers, debugged), now_s
-        if not workers and not debugged:
+        self._reported_still = (workers, debugged, stopped), now_s
+        if not (workers or debugged or stopped):
             return None
         self._suspected |= bool(workers)
         step = min((case.pulse.step for case in waiting), default=0)
         age_s = min((case.waited_s for case in waiting), default=0.0)
-        return WorkersStill(self._generation, workers, step, age_s, debugged)
+        return WorkersStill(self._generation, workers, step, age_s, debugged, stopped)
 
     def _long_work(self, cases: list[_Case]) -> LongWork | None:
         working = [case for case in cases if case.waited_s < case.learned_s / 2 <= case.stall_s]
@@ -534,6 +553,14 @@ class Detector:
             return None
         self._reported_pace_s = usual_s
         return PaceMeasured(usual_s)
+
+
+def _allowed_wait_s(pulse: Pulse) -> float:
+    """Return how long the worker may wait for other ranks. Under torchrun, nobody waits for a
+    restore or for the end of a section, so the script has not chosen its timeout for these."""
+    is_after_section = pulse.activity is Activity.SECTION and pulse.sight.is_in_vote
+    is_own = is_after_section or pulse.activity is Activity.RESTORING
+    return max(pulse.sight.timeout_s, TORCH_TIMEOUT_S if is_own else 0.0)
 
 
 def _moved(before: Pulse, after: Pulse) -> bool:

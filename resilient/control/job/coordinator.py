@@ -60,7 +60,8 @@ The decisions keep the following promises, and the simulator checks their conseq
    would have other parameters than its replicas.
 7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
    next committed step, when other ranks have the state too.
-8. Every wait in a recovery has a time limit, so a stuck process cannot block the job.
+8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
+   debugger can.
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
    deaths in each slot, and the generations without progress.
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
@@ -79,7 +80,15 @@ from msgspec.structs import replace
 
 from resilient.control import events as ev
 from resilient.control.events import Decision, Event
-from resilient.control.job import inspection, invariants, machines, records, slow_remedies, stalls
+from resilient.control.job import (
+    inspection,
+    invariants,
+    late_workers,
+    machines,
+    records,
+    slow_remedies,
+    stalls,
+)
 from resilient.control.job.draft import DecisionDraft, describe_status, without
 from resilient.control.job.ending import note_written
 from resilient.control.job.membership import excluded_ranks
@@ -426,10 +435,16 @@ def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
         return
     draft.know(persisted_step=event.persisted_step)
     _ask_for_mesh(draft, event.parallel)
+    _note_timeout(draft, event.timeout_s)
     draft.change(event.worker, status=Status.READY)
     if draft.state.phase is Phase.FORMING and not draft.state.managed:
         draft.set(managed=True)
         draft.why("the script has a train function")
+
+
+def _note_timeout(draft: DecisionDraft, timeout_s: float) -> None:
+    if timeout_s > draft.state.script_timeout_s:
+        draft.set(script_timeout_s=timeout_s)
 
 
 def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
@@ -499,6 +514,7 @@ def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
 @_of_ranks
 def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
     draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
+    _note_timeout(draft, event.timeout_s)
 
 
 @_of_ranks
@@ -868,7 +884,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.WorkersHung: _row(
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
     ev.WorkersStill: _row(
-        _no,          _still,       _still,       _no,          _still,       _no),
+        late_workers.note_still, _still, _still,  late_workers.note_still, _still, _no),
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
     ev.WorkMeasured: _always(_no),

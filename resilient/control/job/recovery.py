@@ -13,8 +13,9 @@ conditions in their order, and the first one that does not hold is the wait of t
 `advance` calls it after every event, and carries out the actions. The first generation
 begins in the same way.
 
-The waits for workers share one time limit, after which the job continues without the late ones. A
-wait for nodes has a limit of its own. When it is over, the workers get their whole time again.
+The waits for workers share one time limit, after which the job continues without the late ones
+(late_workers.py). A wait for nodes has a limit of its own. When it is over, the workers get their
+whole time again.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from resilient.control import events as ev
 from resilient.control.job import exchange, inspection, machines, records, waits
 from resilient.control.job.draft import DecisionDraft, without
 from resilient.control.job.ending import end, end_drain
+from resilient.control.job.late_workers import extend_wait, worker_timeout_s
 from resilient.control.job.membership import (
     Membership,
     choose_members,
@@ -148,6 +150,7 @@ def advance(draft: DecisionDraft) -> None:
     notice_shards(draft)
     if inspection.advance_test(draft):
         return
+    extend_wait(draft)
     excluded = draft.state.excluded
     for action in list(next_actions(draft.state, draft.now_s)):
         carry_out(draft, action)
@@ -250,18 +253,6 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
         yield readmit
     else:
         yield from _get_state(state, now_s, chosen, by_s)
-
-
-def worker_timeout_s(state: JobState) -> float:
-    """Return how long the job waits for new workers. If it needs every rank, they get as much time
-    as at its start."""
-    config = state.config
-    assert state.plan is not None
-    if state.phase is Phase.FORMING:
-        return config.start_timeout_s
-    if state.min_world_size >= max(state.plan.world_size, 2):
-        return max(config.start_timeout_s, config.rendezvous_timeout_s)
-    return config.rendezvous_timeout_s
 
 
 def _stop(state: JobState, now_s: float) -> Drain:

@@ -33,7 +33,7 @@ def avoid_node(draft: DecisionDraft, node: str) -> None:
     state = draft.state
     assert state.plan is not None
     # A script without an optimizer may have done its work, which must not happen twice.
-    is_early = draft.now_s - state.generation.began_s < state.config.start_timeout_s
+    is_early = draft.now_s - state.generation.began_s < state.config.start_s
     is_early = is_early and count(state.roster.alive) == state.plan.world_size - 1
     if is_early and not state.avoided_node and len(usable_nodes(state)) > state.config.max_nodes:
         draft.set(avoided_node=node)

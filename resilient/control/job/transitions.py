@@ -16,6 +16,7 @@ from resilient.control import events as ev
 from resilient.control.job import (
     ending,
     inspection,
+    late_workers,
     machines,
     records,
     recovery,
@@ -79,10 +80,10 @@ def _advance_forming(draft: DecisionDraft) -> None:
     if not state.managed:
         script.advance_script(draft)
         return
+    late_workers.extend_wait(draft)
     if draft.expired and state.waits_for(*recovery.FOR_WORKERS):
         # A single worker that never reaches the train function would block the job for ever.
-        starting = draft.living(Status.STARTING)
-        late = [w for w in starting if w not in state.unranked or state.unranked[w].slot]
+        late = late_workers.with_slots(draft)
         kill_late(draft, late)
         if late:
             draft.set(wait=None)  # their replacements get the whole time

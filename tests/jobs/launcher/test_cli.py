@@ -185,7 +185,7 @@ def test_only_its_own_option_shortens_the_first_step(script: Path, text: str) ->
     logs = str(script.parent / "logs")
     options = cli.parse(["--hang-timeout", text, "--log-dir", logs, "script.py"])
     assert options.limits.first_step_timeout_s is None
-    assert options.config.start_timeout_s == 600
+    assert options.config.start_timeout_s == (None if text in ("auto", "off") else 600)
 
 
 @pytest.mark.parametrize("text", ["cpu", "auto"])

@@ -24,19 +24,31 @@ def test_the_watcher_tells_one_long_wait_from_many_short_ones(launch):
 
 
 @pytest.mark.cpu_only
-def test_a_debugger_outlasts_the_hang_timeout(launch):
-    run = launch("--hang-timeout=4", script=SCRIPT, arguments=("debug",), num_ranks=2).wait()
+def test_a_debugger_outlasts_the_timeouts_of_the_user(launch):
+    options, arguments = ("--hang-timeout=4", "--start-timeout=4"), ("--debug-preamble", "debug")
+    run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 1 and run.events("WorkersStill"), run.text()
+    assert "killing" not in run.stderr, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_stopped_data_worker_is_found_after_the_learned_time(launch):
+    run = launch(script=SCRIPT, arguments=("stop_data_worker",), num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
+    assert "rank 0 is waiting for a data worker that is stopped" in run.stderr, run.text()
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
 @pytest.mark.timeout(240)
 def test_another_node_waits_for_a_validation_but_not_for_a_deadlock(launcher, etcd, tmp_path):
-    """Both take the shortest learned time of 30 s, because this network does not retry."""
+    """Both take the shortest learned time of 30 s, because this network does not retry. The model
+    uses FSDP2, so the other rank waits in an all-gather."""
     nodes = Nodes(
-        launcher, etcd.endpoint, tmp_path / "out", "validate", "deadlock", script=SCRIPT,
-        max_nodes=2, options=("--nnodes=2:2",), environment={"NCCL_IB_TIMEOUT": "1"},
+        launcher, etcd.endpoint, tmp_path / "out", "--sharded", "validate", "deadlock",
+        script=SCRIPT, max_nodes=2, options=("--nnodes=2:2",),
+        environment={"NCCL_IB_TIMEOUT": "1"},
     )  # fmt: skip
     agents = [nodes.start(), nodes.start()]
     wait_until(lambda: all(its.status is not None for its in agents), "the end", nodes.seen, 200)

@@ -3,6 +3,7 @@
 import argparse
 import os
 import pdb
+import signal
 import threading
 import time
 from datetime import timedelta
@@ -20,6 +21,8 @@ from resilient.worker import watcher
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
 parser.add_argument("--timeout-s", type=float, default=1800.0)
+parser.add_argument("--sharded", action="store_true")
+parser.add_argument("--debug-preamble", action="store_true")
 parser.add_argument("functions", nargs="+")
 ARGS = parser.parse_args()
 
@@ -69,12 +72,24 @@ def evaluate_together(job, model):
     print(f"rank {job.rank} moves: {num_new > 3 and not sight().waited_s}\n", end="", flush=True)
 
 
+def stay_in_debugger():
+    read, write = os.pipe()
+    threading.Timer(8.0, os.write, (write, b"continue\n")).start()
+    pdb.Pdb(stdin=os.fdopen(read), stdout=open(os.devnull, "w"), nosigint=True).set_trace()
+    return read
+
+
 def debug(job, model):
     if job.rank == 0:
-        read, write = os.pipe()
-        threading.Timer(8.0, os.write, (write, b"continue\n")).start()
-        pdb.Pdb(stdin=os.fdopen(read), stdout=open(os.devnull, "w"), nosigint=True).set_trace()
-    return job.rank
+        stay_in_debugger()
+
+
+def stop_data_worker(job, model):
+    def stop(_):
+        os.kill(os.getpid(), signal.SIGSTOP)
+
+    if job.rank == 0:
+        list(torch.utils.data.DataLoader([0], num_workers=1, worker_init_fn=stop))
 
 
 def validate(job, model):
@@ -92,10 +107,17 @@ def block(job, model):
         time.sleep(1)
 
 
+def shard(model):
+    from torch.distributed.fsdp import fully_shard  # this import is slow
+
+    return fully_shard(model)
+
+
 @resilient.train
 def main(job):
     dist.init_process_group(timeout=timedelta(seconds=ARGS.timeout_s))
-    model = DDP(torch.nn.Linear(4, 1).to(job.device))
+    model = torch.nn.Linear(4, 1).to(job.device)
+    model = shard(model) if ARGS.sharded else DDP(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.protect(model=model, optimizer=optimizer)
     while job.step < 6:
@@ -107,4 +129,6 @@ def main(job):
         job.commit()
 
 
+if ARGS.debug_preamble and os.environ["RANK"] == "0":
+    stay_in_debugger()
 main()

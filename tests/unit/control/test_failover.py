@@ -485,7 +485,7 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     assert type(archive) is Durable
     for field in fields(archive):
         value = getattr(archive, field.name)
-        assert not field.name.endswith("_s") or field.name == "usual_step_s"
+        assert not field.name.endswith("_s") or field.name in ("usual_step_s", "script_timeout_s")
         assert not isinstance(value, float) or value < 1000.0, field.name
     assert archive.unreachable_nodes == {"n2"}
     assert (

@@ -148,6 +148,29 @@ def test_a_stopped_process_is_found_after_the_learned_time() -> None:
     assert bench.wait(29.0) is None and bench.wait(2.0) is not None
 
 
+def test_a_worker_that_is_stopped_in_its_preamble_is_reported_after_the_learned_time() -> None:
+    bench = Bench(A, B, managed=False)
+    assert bench.wait(1000.0) is None and not bench.stills
+    bench.set(A, is_stopped=True)
+    assert bench.wait(299.0) is None and not bench.stills
+    assert bench.wait(2.0) is None and [its.stopped for _, its in bench.stills] == [(A,)]
+
+
+@pytest.mark.parametrize(("is_in_vote", "limit_s"), [(False, 60.0), (True, 1800.0)])
+def test_a_wait_that_only_the_runtime_adds_gets_the_default_of_torch(is_in_vote, limit_s) -> None:
+    bench = Bench(A, B)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=4, step_s=0.5)
+    bench.enter(A, B, activity=d.Activity.SECTION)
+    for waited_s in range(1, 2000):
+        bench.now_s += 1.0
+        sight = d.Sight(bench.now_s, waited_s, 60.0, is_in_vote=is_in_vote)
+        bench.pulses[B] = replace(bench.pulses[B], sight=sight)
+        if bench.look() is not None:
+            break
+    assert waited_s == pytest.approx(limit_s, abs=1)
+
+
 def test_a_rank_that_holds_the_gil_gets_the_default_of_torch() -> None:
     """Its last sight is that of a wait which has ended."""
     bench = Bench(A)
