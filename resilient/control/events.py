@@ -206,6 +206,7 @@ class WorkerExited(Message, frozen=True):
             a managed script.
         place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
             as "file:line in function"; "" if it is not known.
+        in_section: it was in a `job.section` that does not run again.
     """
 
     worker: Worker
@@ -217,6 +218,7 @@ class WorkerExited(Message, frozen=True):
     error: ErrorInfo | None = None
     optimizer_steps: int | None = None
     place: str = ""
+    in_section: bool = False
 
 
 class CheckpointsInMemory(Message, frozen=True):

@@ -200,7 +200,9 @@ class Fault(Struct, frozen=True):
         note: evidence for people, such as the last lines of the log or "out of memory".
         hang: one sentence about the ranks that began the hang and those that wait for them. "" for
             other faults, and if no stacks were read.
-        place: see `events.WorkerExited`.
+        place, in_section: see `events.WorkerExited`.
+        skips_code: the job continues after the code that has failed, which does not run again.
+            This is known only for a root cause that the script may have caused.
     """
 
     kind: FaultKind
@@ -215,6 +217,8 @@ class Fault(Struct, frozen=True):
     note: str = ""
     hang: str = ""
     place: str = ""
+    in_section: bool = False
+    skips_code: bool = False
 
 
 Symptom: TypeAlias = tuple[int, str, str]
@@ -360,6 +364,8 @@ class RankStack(Struct, frozen=True):
         waits: the rank waits there for other ranks.
         state: why there is no stack, as "stopped (SIGSTOP)"; "" if there is one.
         stall_s: seconds since the last progress of the rank.
+        step: the number of steps that the rank has committed. None: its hang was injected.
+        in_section: see `events.WorkerExited`.
     """
 
     rank: int
@@ -368,6 +374,8 @@ class RankStack(Struct, frozen=True):
     waits: bool = False
     state: str = ""
     stall_s: float = 0.0
+    step: int | None = None
+    in_section: bool = False
 
 
 class ResumeKind(Enum):

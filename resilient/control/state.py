@@ -219,6 +219,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
+            If the job has skipped the code that has failed, the step is one that it never reaches.
         deaths: number of deaths of each slot since the last committed step.
         num_without_progress: number of generations in a row that ended without a committed step.
     """

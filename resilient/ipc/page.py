@@ -50,6 +50,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
+_IS_ONCE, _NUM_SHARDS = range(19, 21)
 
 # Index of the first record. A record has four words: sequence number, step, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 4
@@ -101,6 +102,8 @@ class Reading:
         commit_ns: the time of the last commit, or 0.
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
+        is_once: the worker is in a section that does not run again after a fault.
+        num_shards: the number of different parts of the state; 0 before it is protected.
     """
 
     generation: int
@@ -116,6 +119,8 @@ class Reading:
     commit_ns: int
     total_steps: int
     loss: float | None
+    is_once: bool
+    num_shards: int
 
     @property
     def step_ns(self) -> int:
@@ -185,6 +190,12 @@ class Page:
 
     def set_total_steps(self, num_steps: int) -> None:
         self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+
+    def set_once(self, is_once: bool) -> None:
+        self._words[_IS_ONCE] = is_once
+
+    def set_num_shards(self, num_shards: int) -> None:
+        self._words[_NUM_SHARDS] = num_shards
 
     def set_loss(self, loss: float | None) -> None:
         bits = struct.pack("d", math.nan if loss is None else loss)
@@ -289,6 +300,8 @@ class Page:
             commit_ns=words[_COMMIT_NS],
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
+            is_once=bool(words[_IS_ONCE]),
+            num_shards=words[_NUM_SHARDS],
         )
 
     def sight(self) -> Sight:

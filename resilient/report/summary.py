@@ -600,7 +600,7 @@ def _is_part_of(fault: Fault, cause: Fault) -> bool:
     """
     if fault.kind is cause.kind is FaultKind.HUNG:
         return bool(cause.hang) or fault.worker == cause.worker
-    return fault == cause
+    return (fault.kind, fault.worker, fault.seen_s) == (cause.kind, cause.worker, cause.seen_s)
 
 
 def _standstill(opened: _Open, fault_s: float | None, ended_s: float | None) -> Standstill:

@@ -196,6 +196,11 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     return f"the node of {who} was lost"
 
 
+def skipped_text(fault: Fault) -> str:
+    """Return what the job leaves out after a fault with `skips_code`."""
+    return f"rank {fault.rank} has skipped the rest of the code that failed"
+
+
 def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
     if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
@@ -231,6 +236,9 @@ def _head(summary: Summary) -> str:
         state = _STATES.get(summary.phase, f"running ({summary.phase})")
     else:
         state = _ENDS.get(summary.outcome, "failed")
+    causes = (fault for recovery in summary.recoveries for fault in recovery.causes)
+    if summary.outcome is Outcome.DONE and any(fault.skips_code for fault in causes):
+        state += ", but code was skipped"
     # If the job has another outcome, the signal was only for a node that has left it.
     if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({_signal_name(summary.drained_by)})"
@@ -261,7 +269,7 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
     lines += [f"  before the next step: {fault_text(fault)}" for fault in others]
     if not recovery.restart:
         lines.append(_phases_line(recovery.phases.items()))
-    notes = []
+    notes = [skipped_text(fault) for fault in recovery.causes if fault.skips_code]
     if recovery.num_redone:
         steps = counted(recovery.num_redone, "step")
         notes.append(f"{steps} repeated, from step {recovery.resume_step} on")

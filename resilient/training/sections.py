@@ -152,6 +152,7 @@ class Sections:
             return
         with self.begin(name, timeout_s) as section:
             self.is_in_once = True
+            self._context.page.set_once(True)
             try:
                 with self._votes.voting_at_error(VotePlace.SECTION_END):
                     yield
@@ -161,6 +162,7 @@ class Sections:
                 raise
             finally:
                 self.is_in_once = False
+                self._context.page.set_once(False)
         for call in self.after_section if is_complete else ():
             call()
 

@@ -43,7 +43,7 @@ of each that is inside on these nodes (on all, if none is named).
     stopped w0                   a signal has stopped it in its preamble for the learned time
     ready w0 timeout=7200        the script has this timeout; "restored" takes it, too
     stacks 0:load 1:waits:all_reduce 2:stopped
-                                 where these ranks are, according to their stacks
+                                 where these ranks are, according to their stacks; step=: of their pages
     tested n0 n1 !n2             n0 has passed the node test with n1, and has failed it with n2;
                                  device=: the problem of a device
     slow w1 remedy=new_process   this rank is slow, and the leader has chosen this remedy
@@ -311,7 +311,14 @@ def _exited(line: Line, state: JobState) -> ev.Event:
     steps = line.number("step", 0), line.number("persisted")
     place = line.options.get("at", "")
     error = ErrorInfo("builtins.OSError", place) if "raised" in line.words else None
-    return ev.WorkerExited(line.worker(), int(line.words[1]), *steps, place=place, error=error)
+    return ev.WorkerExited(
+        line.worker(),
+        int(line.words[1]),
+        *steps,
+        place=place,
+        error=error,
+        in_section="section" in line.words,
+    )
 
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
@@ -337,7 +344,8 @@ def _stacks(line: Line, state: JobState) -> ev.Event:
         if function == "stopped":
             stacks.append(RankStack(int(rank), state="stopped (SIGSTOP)"))
         else:
-            stacks.append(RankStack(int(rank), function, "train.py:7", waits=how == ["waits"]))
+            stack = RankStack(int(rank), function, "train.py:7", waits=how == ["waits"])
+            stacks.append(replace(stack, step=line.number("step")))
     return ev.StacksRead(_generation(line, state), tuple(stacks))
 
 

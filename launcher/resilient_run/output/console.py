@@ -35,7 +35,7 @@ from resilient.control.state import JobState
 from resilient.errors import ConfigError
 from resilient.report.journal import Record, read_journal
 from resilient.report.summary import Recovery, Summarizer, summarize
-from resilient.report.text import duration, error_message, fault_text, summary_text
+from resilient.report.text import duration, error_message, fault_text, skipped_text, summary_text
 from resilient.stderr import one_line, printable
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
@@ -98,6 +98,7 @@ class Console:
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
         self._tell_faults(before, decision, max(after.committed_step, step))
+        self._tell_skipped(decision)
         for recovery in self._summarizer.recoveries:
             self._tell_recovered(recovery)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
@@ -153,6 +154,17 @@ class Console:
                 if what not in self._told and len(self._told) < _MAX_TOLD:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")
+
+    def _tell_skipped(self, decision: ev.Decision) -> None:
+        """Print that the job continues after code that has failed. Rank 0 does so for a section."""
+        cause = decision.cause
+        if cause is None or not cause.skips_code or decision.state.outcome is not None:
+            return
+        if not cause.in_section and not (cause.error and cause.error.in_section):
+            self.say(
+                f"{skipped_text(cause)}, because the other ranks have completed the step. If the "
+                "script fails there again, the job ends. Code in job.every() is repeated instead"
+            )
 
     def _tell_recovered(self, recovery: Recovery) -> None:
         """Print how long a recovery has taken, and once, how to shorten a long set-up."""

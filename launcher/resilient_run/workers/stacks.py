@@ -66,13 +66,12 @@ async def read(
             GIL never answers.
     """
     asked = [process for process in workers if process.observed]
-    now_s = time.monotonic()
-    stalls_s = [now_s - process.page.read().progress_ns / 1e9 for process in asked]
+    now_ns, readings = time.monotonic_ns(), [process.page.read() for process in asked]
     sizes = {process.logs.stacks: size(process.logs.stacks) for process in asked}
     await _ask_for_stacks(asked, sizes)
     found = []
     unclear = {}
-    for process, stall_s in zip(asked, stalls_s, strict=True):
+    for process, reading in zip(asked, readings, strict=True):
         rank = plan.rank_of(process.worker)
         if rank is None:
             continue
@@ -86,7 +85,9 @@ async def read(
             stack = await _in_data_process(process, rank) or stack
         elif process.ready and not stack.waits and not stack.state:
             unclear[rank] = process
-        found.append(replace(stack, stall_s=round(stall_s, 3)))
+        stall_s = round((now_ns - reading.progress_ns) / 1e9, 3)
+        step = reading.step if reading.fault_age_s(now_ns) is None else None
+        found.append(replace(stack, stall_s=stall_s, step=step, in_section=reading.is_once))
     names = await _unfinished_collectives(unclear, recorder_timeout_s)
     return tuple(
         replace(stack, function=names[stack.rank], waits=True) if stack.rank in names else stack

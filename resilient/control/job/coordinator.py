@@ -63,7 +63,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
    debugger can.
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
-   deaths in each slot, and the generations without progress.
+   deaths in each slot, and the generations without progress. A failure whose code does not run
+   again counts as repeated at any later step, so a job that keeps skipping code is never done.
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
     holds is on disk.
@@ -645,6 +646,7 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
             note=event.note,
             error=event.error,
             place=event.place,
+            in_section=event.in_section,
         )
     draft.drop([event.worker])
     phase = draft.state.phase

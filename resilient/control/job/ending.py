@@ -18,6 +18,7 @@ from resilient.control import events as ev
 from resilient.control.job import waits
 from resilient.control.job.draft import DecisionDraft
 from resilient.control.job.placement import needs_mesh
+from resilient.control.job.policy import why_not_done
 from resilient.control.job.resume_point import Whole, is_newer_with, newest_whole
 from resilient.control.job.workers import kill_if_late, wait_for_killed
 from resilient.control.model import INSIDE, Outcome, Phase, Slot, Status, Wait, WaitKind, Worker
@@ -314,6 +315,9 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
     if ending.outcome is Outcome.DRAINED and _may_be_newer_elsewhere(state, _on_disk(state)):
         why = "nodes that did not answer in time may have a newer step than the disk"
         close(draft, Outcome.NOT_SAVED, f"{reason}; {why}. {_disk_text(state)}")
+        return
+    if ending.outcome is Outcome.DONE and (why := why_not_done(state)):
+        close(draft, Outcome.TRAIN_FUNCTION_FAILED, why, has_returned=True)
         return
     is_lost = state.committed_step > _on_disk(state) and not state.doubts_disk
     if ending.is_written:

@@ -3,6 +3,11 @@
 These functions turn the faults of one generation into one root cause and one verdict: continue,
 exclude a slot, or end the job. The coordinator calls them only when every rank has reported or is
 dead. With half of the reports, an error that is only a consequence would look like the cause.
+
+**The same failure of the script at the same place twice ends the job.** Usually the job repeats the
+code that has failed, so both failures have the same step. But a rank may fail in a section, or
+after the other ranks have got its gradients and committed the step. Then the job *skips* the rest
+of this code, and later steps do not show that it works. Such a failure counts at any step.
 """
 
 from __future__ import annotations
@@ -31,6 +36,7 @@ from resilient.control.model import (
 from resilient.control.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
+INJECTED_ERROR = "resilient.training.injector.InjectedError"
 HANG = "hang"
 """The kind of the symptom of a hang."""
 ANY_FAULT = "any fault"
@@ -91,6 +97,7 @@ def judge(state: JobState) -> FaultVerdict:
     cause = root_cause(state.recovery.faults)
     if cause is not None:
         cause = explain(state, cause)
+        cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
     state = replace(state, root_cause=cause)
     if state.drain is not None:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
@@ -104,7 +111,7 @@ def judge(state: JobState) -> FaultVerdict:
     reentered = error is not None and error.reentered
     needs_new_process = False
     seen = set(state.errors_seen)
-    for key, fault, what, blame in _symptoms(state):
+    for key, fault, what, blame in _with_skipped(state):
         if reentered and fault is cause:
             needs_new_process = key not in state.errors_seen
         elif key in state.errors_seen:
@@ -216,10 +223,62 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
         yield key, crash, what, ", so the cause is in the script, or in a library that it calls"
 
 
+def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
+    """Yield the result of `_symptoms`. Before a symptom whose code is skipped, yield it once more
+    for any step."""
+    for key, fault, what, blame in _symptoms(state):
+        if key[0] != _ANY_STEP and _skips_code(state, fault):
+            yield (_ANY_STEP, *key[1:]), fault, _again_text(fault), blame
+        yield key, fault, what, blame
+
+
+def _again_text(fault: Fault) -> str:
+    what = {FaultKind.HUNG: "hang", FaultKind.DIED: "crash"}.get(fault.kind, "error")
+    return f"the same {what} came again at step {fault.step}, in code that the job cannot repeat"
+
+
+def _skips_code(state: JobState, fault: Fault) -> bool:
+    """Return whether the script may have caused this fault, and the job would continue after the
+    code that has failed. An injected fault says nothing about the script."""
+    places: list[tuple[int | None, bool]] = []  # the committed steps, and whether in a section
+    if fault.kind in _RAISED and (error := fault.error) is not None:
+        if error.type_name != INJECTED_ERROR and error.harm is not Harm.HARDWARE:
+            places = [(fault.step, error.in_section)]
+    elif fault.kind is FaultKind.HUNG:
+        begun = hangs.suspects(state.recovery.stacks, has_mesh=True)  # only ranks that do not wait
+        places = [(group.stack.step, fault.in_section) for group in begun]
+    elif _is_own_crash(fault):
+        places = [(fault.step, fault.in_section)]
+    if not places or state.plan is None or (kept := newest_whole(state.held())) is None:
+        return False
+    ((step, in_section),) = places
+    return step is not None and state.plan.resume_point.step <= step < kept.step + in_section
+
+
+def _is_own_crash(fault: Fault) -> bool:
+    """Return whether a process has ended with an exit code, or has crashed at a known line."""
+    is_known = bool(fault.place) or (fault.status or 0) >= 0
+    return _is_crash(fault) and is_known and fault.began_s is None
+
+
+def why_not_done(state: JobState) -> str:
+    """Say why a job whose train function has returned has not succeeded; "" if it has.
+
+    The training may end while the job still tries whether a machine is to blame for skipped code.
+    """
+    if state.exchange is not None and state.exchange.has_stayed:
+        return ""
+    exchanged = state.exchange.finding if state.exchange else None
+    for finding in (exchanged, *state.suspects.values(), state.renewal):
+        if finding and finding.symptom and finding.symptom[0] == _ANY_STEP:
+            return f"the training has ended, but code was skipped: {finding.evidence}"
+    return ""
+
+
 def _due_step(state: JobState, key: Symptom, fault: Fault) -> int:
     """Return the step by which a symptom would come again, if the script were to blame.
 
-    An error in a section comes only with the next section.
+    A failure in skipped code comes only when this code runs the next time.
     """
     return next_due_step(state, fault) if key[0] == _ANY_STEP else key[0]
 

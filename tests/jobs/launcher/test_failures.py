@@ -208,6 +208,34 @@ def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> No
     assert run.wait() == 0, run.stderr
     assert run.stderr.count("\n  ValueError: no log\n") == 1, run.stderr
     assert run.stderr.count("Traceback") == 1, run.stderr
+    if "continue from step 4" in run.stderr:  # else the abort has come before the step of rank 0
+        assert run.stderr.count("because the other ranks have completed the step") == 1, run.stderr
+        assert "done, but code was skipped" in run.stderr, run.stderr
+
+
+SKIPPED = {
+    "error": ("raise ValueError('no log')", ()),
+    "crash": ("import ctypes; ctypes.string_at(0)", ()),
+    "hang": ("time.sleep(3600)", ("--hang-timeout=2", "--interrupt-timeout=1")),
+}
+
+
+@pytest.mark.parametrize("name", ["error", slow("crash"), slow("hang")])
+def test_a_failure_that_keeps_skipping_code_ends_the_job(launch: Launcher, name: str) -> None:
+    """Rank 1 fails only when rank 0 has begun the next step, so the job never repeats the code."""
+    code, options = SKIPPED[name]
+    text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", "open(f'{job.step}', 'a')")
+    fail = (
+        "if job.step in (2, 5) and job.rank == 1:\n"
+        "                wait_at_gate(lambda: os.path.exists(f'{job.step + 1}'))\n"
+        f"                {code}"
+    )
+    text = text.replace("if job.step == 3 and job.rank == 1 and job.generation == 0: AFTER", fail)
+    launch.script(f"import time\nfrom tests.support.waiting import wait_at_gate{text}")
+    run = launch("--nproc-per-node=2", "--checkpoint-dir=saved", *options, "script.py")
+    assert run.wait() == 1, run.stderr
+    assert f"the same {name} came again at step" in run.stderr, run.stderr
+    assert "The next start continues from step 6" in run.stderr, run.stderr
 
 
 @pytest.mark.slow
