@@ -210,10 +210,14 @@ class ReturnFromMain(Message, frozen=True):
 
 
 class EndScript(Message, frozen=True):
-    """The job has ended for another reason. Raise your own error again, or exit with this code."""
+    """The job has ended for another reason. Raise your own error again, or exit with this code.
+
+    is_error_shown: another rank of the node prints the traceback of the same error.
+    """
 
     exit_code: int
     reason: str
+    is_error_shown: bool = False
 
 
 FromWorker = Union[

@@ -24,17 +24,19 @@ from resilient.errors import ConfigError
 from resilient.report.as_json import summary_to_json
 from resilient.report.journal import (
     FILE_NAME,
+    MAX_LINE_BYTES,
     UNREADABLE,
     Journal,
     find_journal,
     newest_journal,
+    parse_header,
     read_journal,
 )
 from resilient.report.live import page, page_data
 from resilient.report.metrics import curve_of
 from resilient.report.summary import Summary, summarize
 from resilient.report.text import counted, summary_text
-from resilient.stderr import printable
+from resilient.stderr import one_line, printable
 
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0
@@ -115,7 +117,11 @@ def _report(arguments: argparse.Namespace) -> int:
 
 
 def _status(arguments: argparse.Namespace) -> int:
-    path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal()
+    running = [] if arguments.logdir else sorted(set(running_jobs()))
+    if len(running) > 1:  # the user may want to kill a process, which must be of the right job
+        print(printable(_table_of(running)), flush=True)
+        raise ConfigError(f"{len(running)} jobs are running: name one of these directories")
+    path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal(running)
     summary, now = summarize(read_journal(path)), _ask(path)
     if now is not None:
         print(printable(_now_text(now)))
@@ -179,20 +185,31 @@ def _wait_text(wait: _AgentWait) -> str:
     return f"waiting until {until} for {wait.text}"
 
 
-def _newest_default_journal() -> str:
+def _table_of(directories: list[str]) -> str:
+    """Return a table with a row for each running job."""
+    rows = [("script", "step", "ranks", "phase", "directory")]
+    for directory in directories:
+        path, script, cells = os.path.join(directory, FILE_NAME), "?", ("?", "?", "?")
+        with suppress(ConfigError, OSError), open(path, "rb") as file:
+            script = one_line(parse_header(file.readline(MAX_LINE_BYTES), path).script)
+        if (now := _ask(path)) is not None:
+            step = max(now.steps.values(), default=0)
+            cells = str(step), str(now.world_size), now.phase.replace("forming", "starting")
+        rows.append((script, *cells, directory))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _newest_default_journal(running: list[str]) -> str:
     """Return the journal of this user's running job, or else the newest one.
 
     A job that has ended is found if its log directory is the default one, or in the working
     directory.
 
     Raises:
-        ConfigError: no job was found, or several jobs are running.
+        ConfigError: no job was found.
     """
     pattern, owners = os.path.join(tempfile.gettempdir(), "torchelastic_*", "*"), {os.getuid()}
-    running = sorted(set(running_jobs()))
-    if len(running) > 1:  # the user may want to kill a process, which must be of the right job
-        names = ", ".join(running)
-        raise ConfigError(f"{len(running)} jobs are running: name one of the directories {names}")
     found = newest_journal(running, owners) or newest_journal(
         [*glob.glob(pattern), *glob.glob("*/*/")], owners
     )

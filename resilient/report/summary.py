@@ -34,7 +34,7 @@ from dataclasses import astuple, dataclass, field, replace
 
 from resilient.control import events as ev
 from resilient.control.job.failover import FailoverInputs
-from resilient.control.job.placement import in_words
+from resilient.control.job.placement import in_words, is_chosen
 from resilient.control.job.policy import root_cause
 from resilient.control.model import (
     NEEDS_RANK,
@@ -416,7 +416,7 @@ class Summarizer:
 
     def _enter(self, plan: Plan, now_s: float) -> None:
         self._note_generation(plan, now_s)
-        if plan.mesh:
+        if plan.mesh and is_chosen(plan):
             self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
         self.first_step = None
         if self.entered_s is None:

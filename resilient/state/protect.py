@@ -847,6 +847,8 @@ class Protected:
         assert self._registry is not None
         self._live = self._read(step, of_rank, is_wary=is_wary)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self._registry)
+        if self.page is not None:
+            self.page.set_num_shards(self.placement.num_shards)
         return self._live
 
     def _read(

@@ -9,6 +9,7 @@ recovery.
 from __future__ import annotations
 
 import os
+import sys
 import traceback
 
 import torch
@@ -86,6 +87,12 @@ def strip_own_frames(error: BaseException) -> None:
         tb = tb.tb_next
     if tb is not None:
         error.__traceback__ = tb
+
+
+def hide_traceback(error: BaseException) -> None:
+    """Print nothing if this error ends the script. The script can still catch it."""
+    hook = sys.excepthook
+    sys.excepthook = lambda kind, its, frames: None if its is error else hook(kind, its, frames)
 
 
 def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:

@@ -659,6 +659,8 @@ class _Worker:
         # resilient-run prints the messages of these errors.
         is_known = isinstance(error, ConfigError) or failure.bad_checkpoint_of(error)
         if error is not None and not is_known:
+            if order.is_error_shown:
+                failure.hide_traceback(error)
             raise error
         if self._rank == 0 and context.checkpoints and context.interrupted_section_step >= 0:
             say(sections.interruption_text(context.interrupted_section_step, "the end of the job"))

@@ -43,7 +43,7 @@ of each that is inside on these nodes (on all, if none is named).
     stopped w0                   a signal has stopped it in its preamble for the learned time
     ready w0 timeout=7200        the script has this timeout; "restored" takes it, too
     stacks 0:load 1:waits:all_reduce 2:stopped
-                                 where these ranks are, according to their stacks; step=: of their pages
+                                 where these ranks are, according to their stacks; step=: their step
     tested n0 n1 !n2             n0 has passed the node test with n1, and has failed it with n2;
                                  device=: the problem of a device
     slow w1 remedy=new_process   this rank is slow, and the leader has chosen this remedy

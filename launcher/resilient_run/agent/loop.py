@@ -683,7 +683,8 @@ class Agent:
         if copies := self.pool.newest_copies():
             copies["bucket"] = self.copies.stored_step
             step = max(pool["steps"].values(), default=0)
-            pool.update(copies=copies, setbacks=setbacks(step, copies, pool["world_size"]))
+            texts = setbacks(step, copies, pool["world_size"], pool["num_shards"])
+            pool.update(copies=copies, setbacks=texts)
         return {
             "phase": phase,
             "leads": self.leading is not None,

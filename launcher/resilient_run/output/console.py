@@ -18,7 +18,7 @@ from typing import Any, TextIO
 from resilient.control import events as ev
 from resilient.control.job.coordinator import UNVERIFIED
 from resilient.control.job.machines import NODE_EXCLUDED, RENEWED
-from resilient.control.job.policy import CONFIG_ERROR
+from resilient.control.job.policy import CONFIG_ERROR, explain, root_cause
 from resilient.control.job.resume_point import lost_text
 from resilient.control.model import (
     ErrorInfo,
@@ -57,14 +57,19 @@ class StepTimer:
         self._seen: deque[tuple[float, int, int]] = deque(maxlen=100)  # time, step, recoveries
 
     def step_s(self, status: Mapping[str, Any]) -> float | None:
-        """Record a status. Return the mean time of the recent steps, or None if it is unknown."""
+        """Record a status. Return the mean time of the recent steps, or None if it is unknown.
+
+        Until two of these steps are recorded, as after a recovery, the usual step time is used.
+        """
         seen, step = self._seen, max(status["steps"].values(), default=0)
         is_stale = seen and (step < seen[-1][1] or status["recoveries"] != seen[-1][2])
         if status["phase"] != Phase.RUNNING.value or is_stale:
             seen.clear()
         elif not seen or step != seen[-1][1]:
             seen.append((status["since_s"], step, status["recoveries"]))
-        return (seen[-1][0] - seen[0][0]) / (step - seen[0][1]) if len(seen) > 1 else None
+        if len(seen) > 1:
+            return (seen[-1][0] - seen[0][0]) / (step - seen[0][1])
+        return status.get("usual_step_s") if status["phase"] == Phase.RUNNING.value else None
 
 
 class Console:
@@ -80,6 +85,7 @@ class Console:
         self._told: set[FaultKind | Worker | None] = set()  # what was named since the last plan
         self._has_told_set_up = self._told_network = False
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
+        self._last_error = "", ""  # the message and the line that were printed last
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
 
     # ------------------------------------------------------------ lines
@@ -98,6 +104,7 @@ class Console:
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
         self._tell_faults(before, decision, max(after.committed_step, step))
+        self._tell_hang(before, decision)
         self._tell_skipped(decision)
         for recovery in self._summarizer.recoveries:
             self._tell_recovered(recovery)
@@ -155,6 +162,16 @@ class Console:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")
 
+    def _tell_hang(self, before: JobState, decision: ev.Decision) -> None:
+        """Print where the ranks hang before one is killed. Their root cause is decided later."""
+        kills = any(isinstance(effect, ev.KillWorker) for effect in decision.effects)
+        if not kills or before.phase is not Phase.STOPPING or FaultKind.HUNG in self._told:
+            return
+        cause = root_cause(before.recovery.faults)
+        if before.managed and cause is not None and (cause := explain(before, cause)).hang:
+            self._told.add(FaultKind.HUNG)
+            self.say(f"step {before.committed_step}: {fault_text(cause)}")
+
     def _tell_skipped(self, decision: ev.Decision) -> None:
         """Print that the job continues after code that has failed. Rank 0 does so for a section."""
         cause = decision.cause
@@ -186,7 +203,10 @@ class Console:
         """Write the error of the train function, once if many ranks raise the same one."""
         known = self._error[1] if self._error is not None else None
         if known is None or (known.type_name, known.frame) != (error.type_name, error.frame):
-            self.say(f"step {step}: {who} raised {error_message(error)} ({error.frame})")
+            message = error_message(error)
+            what = "the same error again" if (message, error.frame) == self._last_error else message
+            self._last_error = message, error.frame
+            self.say(f"step {step}: {who} raised {what} ({error.frame})")
         self._error = self._error or (who, error)
 
     def _show_traceback(self) -> None:

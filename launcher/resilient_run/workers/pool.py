@@ -28,9 +28,9 @@ from resilient.control import events as ev
 from resilient.control.cluster import node
 from resilient.control.cluster.hang_detector import Detector, LongWork
 from resilient.control.job import hangs
-from resilient.control.job.placement import show
+from resilient.control.job.placement import is_chosen, show
 from resilient.control.job.slow_ranks import WorkSummary
-from resilient.control.model import Member, Plan, ResumeKind, StateCopy, Worker
+from resilient.control.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
 from resilient.control.ranks import describe, from_ranks
 from resilient.errors import ConfigError
 from resilient.health.host import num_oom_kills
@@ -136,6 +136,7 @@ class WorkerPool:
         self.work = WorkSummary()
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
+        self._errors: dict[Worker, tuple[str, str]] = {}  # their types and lines, in that one
         self._feed, self._say, self._resume = feed, say, resume
         self._lost, self._fail = lost, fail
         self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
@@ -324,8 +325,15 @@ class WorkerPool:
 
     def _stop_workers(self, effect: ev.Stop) -> None:
         code = exit_code(effect.outcome, None, None)
+        repeating = self._with_repeated_error(effect.workers)
         for worker in effect.workers:
-            self._send(worker, wire.EndScript(code, effect.reason))
+            self._send(worker, wire.EndScript(code, effect.reason, worker in repeating))
+
+    def _with_repeated_error(self, workers: tuple[Worker, ...]) -> set[Worker]:
+        """Return the workers whose error an earlier one of them prints to the same stream."""
+        first: dict[tuple[str, str], Worker] = {}
+        shown = (w for w in self._errors if w in workers and self.worker_logs[w].is_shown)
+        return {w for w in shown if first.setdefault(self._errors[w], w) != w}
 
     def notify(self, effect: node.NotifyScript) -> None:
         """Tell ranks of a request to stop. A signal would also reach their data workers."""
@@ -385,7 +393,7 @@ class WorkerPool:
         now_s = time.monotonic()
         suspects = [m.worker for m in members if m.rank in self._hung_ranks]
         self.detector.watch(plan.generation, [m.worker for m in members], now_s, suspects=suspects)
-        self._hung_ranks = set()
+        self._hung_ranks, self._errors = set(), {}
         self._steps_read = {member.rank: plan.resume_point.step for member in members}
         self.work.begin(self._steps_read)
         self.rank_pages.enter(plan, {w: p.page for w, p in self.processes.items()})
@@ -646,6 +654,8 @@ class WorkerPool:
             process.send(wire.Import(self._imports, self._rehearsal))
 
     def _on_left(self, left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished) -> None:
+        if isinstance(left, ev.WorkerFailed) and left.kind is FaultKind.RAISED:
+            self._errors[left.worker] = left.error.type_name, left.error.frame
         self._report_memory_checkpoints()
         self._see(replace(left, persisted_step=self._newest_on_disk(left.persisted_step)))
 
@@ -807,7 +817,8 @@ class WorkerPool:
             **_progress(readings),
             "generation": self.plan.generation if self.plan is not None else -1,
             "world_size": self.plan.world_size if self.plan is not None else 0,
-            "mesh": show(self.plan) if self.plan is not None else "",
+            "mesh": show(self.plan) if self.plan is not None and is_chosen(self.plan) else "",
+            "usual_step_s": self.detector.usual_step_s,
             "states": {m.rank: _state(readings.get(m.rank)) for m in members},
             "work": {
                 rank: {"data": work.data_s, "compute": work.compute_s, "wait": work.wait_s}
@@ -825,6 +836,7 @@ def _progress(readings: Mapping[int, Reading]) -> dict[str, Any]:
     losses = [reading.loss for reading in readings.values() if reading.loss is not None]
     return {
         "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
+        "num_shards": max((reading.num_shards for reading in readings.values()), default=0),
         "loss": sum(loss / len(losses) for loss in losses) if losses else None,
         "steps": {
             rank: reading.ticks if reading.generation < 0 else reading.step

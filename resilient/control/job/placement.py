@@ -252,6 +252,12 @@ def show(plan: Plan) -> str:
     return "" if plan.mesh is None else in_words(plan.mesh, len(plan.idle))
 
 
+def is_chosen(plan: Plan) -> bool:
+    """Return whether the plan has a mesh that people should hear of. A job whose state is only
+    sharded has the mesh of plain data parallelism, which its script has not asked for."""
+    return plan.mesh is not None and (plan.parallel != FULLY_SHARDED or bool(plan.idle))
+
+
 def in_words(mesh: tuple[int, int, int], num_idle: int) -> str:
     """Return a text like that of `show`."""
     pp, dp, tp = mesh

@@ -100,6 +100,10 @@ FAILURES = {
         "input of size 6", "main", "the next start begins at step 0",
         script=MANAGED,
     ),
+    "on all ranks": Failure(
+        "raise ValueError('3 heads')", 1, "raised ValueError: 3 heads", "main", "the script",
+        script=MANAGED.replace("and job.rank == 1: STEP", "and not torch.distributed.barrier(): STEP"),
+    ),
     "collective": Failure(
         "torch.distributed.reduce_scatter_tensor(torch.ones(3), torch.ones(4))", 70,
         "Check failed: outputShape[0] * worldSize == inputShape[0] (6 vs. 4).", "main",
@@ -236,6 +240,8 @@ def test_a_failure_that_keeps_skipping_code_ends_the_job(launch: Launcher, name:
     assert run.wait() == 1, run.stderr
     assert f"the same {name} came again at step" in run.stderr, run.stderr
     assert "The next start continues from step 6" in run.stderr, run.stderr
+    if name == "hang":
+        assert run.stderr.index("rank 1 has been in") < run.stderr.index("killing rank 1")
 
 
 @pytest.mark.slow

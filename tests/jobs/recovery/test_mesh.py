@@ -541,6 +541,7 @@ def wait_held(job: MeshJob, step: int) -> None:
     arrived, setback = {6: (5, "1 step"), 10: (8, "2 steps")}[step]
     assert status["copies"]["memory"] == status["copies"].get("peer") == arrived, job.seen()
     assert status["setbacks"]["a node is lost"] == f"{setback} back (peer)"
+    assert status["setbacks"]["a rank dies"] == f"{setback} back (memory)"
 
 
 def release(job: MeshJob, step: int) -> None:

@@ -133,7 +133,10 @@ def test_status_takes_no_job_of_another_user(
         assert f"journal: {run_dir}" in capsys.readouterr().out
         with open(own / "journal.jsonl", "a"):
             assert main(["status"]) == 2
-    assert "2 jobs are running: name one of" in capsys.readouterr().err
+    out, err = capsys.readouterr()
+    assert "2 jobs are running: name one of" in err
+    head, *rows = map(str.split, out.splitlines()[-3:])
+    assert head[:2] == ["script", "step"] and {row[-1] for row in rows} == {str(own), str(run_dir)}
     assert find_journal(str(planted)) == str(planted / "journal.jsonl")  # it is named
     os.chown(own, 65534, 65534)
     assert main(["status"]) == 2
