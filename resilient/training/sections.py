@@ -86,6 +86,7 @@ class Sections:
     Attributes:
         after_section: functions that all ranks call when a `job.section` has changed the step.
         is_in_once: this rank is in such a section.
+        are_repeated: a framework runs the loop, and its adapter repeats an interrupted section.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class Sections:
     ) -> None:
         self.recurring = Recurring()
         self.after_section: list[Callable[[], None]] = []
-        self.is_in_once = False
+        self.is_in_once = self.are_repeated = False
         self._context, self._generation_context = context, generation_context
         self._votes = votes
 
@@ -104,6 +105,8 @@ class Sections:
         was_interrupted = context.interrupted_section_step == point.step
         context.interrupted_section_step = -1
         if point.kind is not ResumeKind.MEMORY or not generation_context.has_peers:
+            return
+        if self.are_repeated:
             return
         if generation_context.rank not in point.source_ranks:
             was_interrupted |= self._ended_in_section(

@@ -43,6 +43,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
     faults = ["--inject=kill:rank=0,step=14"]
     run = finish(launch, "trainer", *arguments, *dies(*PLACES["trainer"]), faults=faults)
     assert run.generations == 6, run.text()
+    assert "job.every" not in run.stderr and "job.protect" not in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, "trainer", *arguments))
 
 
