@@ -6,15 +6,18 @@ imports it: a script that does not use it pays nothing.
 Accelerate divides a DataLoader in `Accelerator.prepare`. For a loader of the job, it divides a
 DataLoader with the same arguments, and the loader of the job takes the sampler of the result.
 
-Private names of Accelerate that are used here: `_reset_state` and `_shared_state` of its states.
+Private names of Accelerate that are used here: `_reset_state` and `_shared_state` of its states,
+and `_setup_devices` of the `TrainingArguments` of transformers.
 """
 
 from __future__ import annotations
 
 import functools
+import gc
 import os
+import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -27,6 +30,11 @@ from resilient.data.sampling import EpochSampler
 from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks import check_release
+from resilient.frameworks.directories import absolute, follow
+from resilient.state.objects import Replicated
+
+_accelerators: list[Any] = []
+"""The accelerators of the current call of the train function that number their saves."""
 
 
 def begin_generation(device: torch.device) -> None:
@@ -37,11 +45,37 @@ def begin_generation(device: torch.device) -> None:
     """
     if device.type == "cpu":
         os.environ["ACCELERATE_USE_CPU"] = "true"
+    _early_arguments()
+    _accelerators.clear()
     state = sys.modules.get("accelerate.state")
     if state is not None:
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()
         _note_timeouts(state.PartialState)
+        _watch_saves(sys.modules["accelerate"].Accelerator)
+
+
+@functools.cache
+def _early_arguments() -> list[Any]:
+    """Return the `TrainingArguments` that the preamble has created. Call this first before the
+    first call of the train function."""
+    module, state = map(sys.modules.get, ("transformers.training_args", "accelerate.state"))
+    if module is None or state is None or not state.PartialState._shared_state:
+        return []  # each of them fills this state, so most scripts are spared the search
+    return [its for its in gc.get_objects() if issubclass(type(its), module.TrainingArguments)]
+
+
+def is_early(args: Any) -> bool:
+    """Return whether the preamble has created these `TrainingArguments`."""
+    return any(its is args for its in _early_arguments())
+
+
+def renew_arguments() -> None:
+    """Let the `TrainingArguments` of the preamble find the device and the ranks of this generation.
+    They have those of the first generation, or none at all in a spare."""
+    for args in _early_arguments():
+        vars(args).pop("_setup_devices", None)
+        _ = args.device
 
 
 @functools.cache
@@ -56,6 +90,92 @@ def _note_timeouts(kind: Any) -> None:
         original(state, *args, **kwargs)
 
     kind.__init__ = note_and_init
+
+
+@functools.cache
+def _watch_saves(kind: Any) -> None:
+    """Change the class, because a script may pass `accelerator.save_state` to `job.every`."""
+    create, save = kind.__init__, kind.save_state
+
+    @functools.wraps(create)
+    def init_and_note(accelerator: Any, *args: Any, **kwargs: Any) -> None:
+        create(accelerator, *args, **kwargs)
+        _note_accelerator(accelerator)
+
+    @functools.wraps(save)
+    def save_state(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
+        if before_save := vars(accelerator).get("before_save"):  # see `_NumberedSaves`
+            before_save(accelerator)
+        return save(accelerator, *args, **kwargs)
+
+    kind.__init__, kind.save_state = init_and_note, save_state
+
+
+def _note_accelerator(accelerator: Any) -> None:
+    is_numbered = accelerator.project_configuration.automatic_checkpoint_naming
+    if is_numbered and accelerator not in _accelerators:
+        _accelerators.append(accelerator)
+
+
+def numbered_saves(choose_once: Callable[..., Any], *, is_repeated: bool) -> dict[str, Any]:
+    """Return the objects that protect the numbering of `save_state`, by name. Collective.
+
+    Args:
+        choose_once, is_repeated: see `Loop`.
+    """
+    found = {}
+    for number, accelerator in enumerate(_accelerators):
+        name = f"job.save_state{number}"
+        if place := choose_once(name, functools.partial(_choose_project, accelerator)):
+            found[name] = _NumberedSaves(accelerator, place, is_repeated=is_repeated)
+    _accelerators.clear()  # their models must not outlive the call
+    return found
+
+
+def _choose_project(accelerator: Any, earlier: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return the directory of the project, and the saves in it that are older than the training."""
+    if accelerator.project_dir is None:
+        return None
+    directory = absolute(accelerator.project_dir)
+    if earlier is not None and earlier["directory"] == directory:
+        return earlier
+    saves = os.path.join(directory, "checkpoints")
+    return {"directory": directory, "older": os.listdir(saves) if os.path.isdir(saves) else []}
+
+
+class _NumberedSaves(Replicated):
+    """The number of the next `save_state` with `automatic_checkpoint_naming`; see directories.py.
+
+    Args:
+        place: a result of `_choose_project`.
+    """
+
+    def __init__(self, accelerator: Any, place: dict[str, Any], *, is_repeated: bool) -> None:
+        project = self._project = accelerator.project_configuration
+        project.project_dir = follow(project.project_dir, place["directory"])
+        self._older, self._has_continued = place["older"], False
+        if is_repeated:
+            accelerator.before_save = self._make_room
+
+    def _make_room(self, accelerator: Any) -> None:
+        """Remove the first attempt of the next save. Accelerate would refuse its number."""
+        project = self._project
+        while self._has_continued and f"checkpoint_{project.iteration}" in self._older:
+            project.iteration += 1  # the training has come to another directory, or has gone back
+        name = f"checkpoint_{project.iteration}"
+        writes = accelerator.is_main_process or (
+            project.save_on_each_node and accelerator.is_local_main_process
+        )
+        if writes and name not in self._older:
+            path = os.path.join(project.project_dir, "checkpoints", name)
+            shutil.rmtree(path, ignore_errors=True)
+        accelerator.wait_for_everyone()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"iteration": self._project.iteration}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._project.iteration, self._has_continued = state["iteration"], state["iteration"] > 0
 
 
 def watch(loader: JobLoader, hooks: Hooks) -> None:
@@ -83,6 +203,9 @@ def prepare(loader: JobLoader, accelerator: Any) -> None:
     """Give a loader the order that it would have with Accelerate."""
     assert isinstance(loader.wrapper, _Preparation)
     loader.wrapper.prepare(accelerator)
+    # The train function itself may have imported Accelerate.
+    _watch_saves(sys.modules["accelerate"].Accelerator)
+    _note_accelerator(accelerator)
 
 
 def check_length(loader: JobLoader) -> None:

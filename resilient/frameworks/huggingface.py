@@ -15,6 +15,7 @@ This file uses the following private names of the trainer: `_run_epoch`,
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import json
 import math
 import os
@@ -24,14 +25,16 @@ import accelerate
 import torch
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerState
+from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.data.loader import FrameworkLoader, Normalization
 from resilient.errors import ConfigError
-from resilient.frameworks.accelerate import prepare
+from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import ScriptAttributes, by_class
+from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.loop import Loop
 from resilient.frameworks.rollouts import Rollouts
 from resilient.state.objects import Fields, Replicated
@@ -153,6 +156,7 @@ class HuggingFaceAdapter(TrainerCallback):
     def __init__(self, job: Loop, trainer: Trainer) -> None:
         _check(job, trainer)
         self._job, self._trainer = job, trainer
+        self._keep_output_directory()
         self._state, self._sums = _HuggingFaceState(job, trainer), _SumsOfRank(trainer)
         self._rollouts = Rollouts(job, trainer) if hasattr(trainer, "_buffered_inputs") else None
         self._loader: Any = None
@@ -180,6 +184,19 @@ class HuggingFaceAdapter(TrainerCallback):
 
     # ------------------------------------------------------------ before the first step
 
+    def _keep_output_directory(self) -> None:
+        """See directories.py. The script may have put the time into the name."""
+        args = self._trainer.args
+        if chosen := self._job.choose_once("output_dir", lambda _: absolute(args.output_dir)):
+            args.output_dir = follow(args.output_dir, chosen)
+
+    def _keep_run_directory(self) -> None:
+        """Give TensorBoard the run of this training. Its name has the time and the host."""
+        chosen = self._job.choose_once("run", lambda earlier: earlier or default_logdir())
+        for callback in self._trainer.callback_handler.callbacks if chosen else ():
+            if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
+                callback.logging_dir = os.path.join(self._trainer.args.output_dir, chosen)
+
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Replaces `Trainer.train`. The state in memory is newer than any checkpoint on disk."""
         if self._loader is not None:
@@ -191,6 +208,7 @@ class HuggingFaceAdapter(TrainerCallback):
             resume_from_checkpoint = None
             self._trainer.args.eval_on_start = False
         self._resume = resume_from_checkpoint
+        self._keep_run_directory()
         return self._train(resume_from_checkpoint, *args, **kwargs)
 
     def get_train_dataloader(self) -> FrameworkLoader:
@@ -391,6 +409,14 @@ def _without_labels(data: Any) -> Any:
     return {**data, **{name: torch.full_like(data[name], -100) for name in names}}
 
 
+def _reads_world_size(kind: type) -> bool:
+    """Return whether a subclass of `TrainingArguments` uses the number of ranks when it is made."""
+    method = vars(kind).get("__post_init__")
+    if method is None or kind is transformers.TrainingArguments:
+        return False
+    return "world_size" in inspect.unwrap(method).__code__.co_names
+
+
 def _check(job: Loop, trainer: Trainer) -> None:
     """Raises ConfigError if the trainer uses an option that is not supported."""
     args = trainer.args
@@ -398,6 +424,11 @@ def _check(job: Loop, trainer: Trainer) -> None:
         raise ConfigError(
             f"the TrainingArguments were created for {args.world_size} ranks, but the job now has "
             f"{job.world_size}: create them inside the train function"
+        )
+    if is_early(args) and any(map(_reads_world_size, type(args).__mro__)):
+        raise ConfigError(
+            f"{type(args).__name__} computes its sizes from the number of ranks, which a spare "
+            "does not know: create or parse it inside the train function"
         )
     strategy = getattr(args, "train_sampling_strategy", "random")
     unsupported = {

@@ -16,7 +16,6 @@ strategy, and `_sampler` of the wrapper around a sampler of the script (resilien
 from __future__ import annotations
 
 import math
-import os
 from typing import Any
 
 import torch
@@ -26,6 +25,8 @@ from torch.utils.data import DataLoader
 from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes, by_class
+from resilient.frameworks.fabric import Devices, global_seed
+from resilient.frameworks.lightning_files import SavedModels, keep_versions
 from resilient.frameworks.loop import Loop, OpenSection
 from resilient.state.objects import Fields, Replicated
 
@@ -37,10 +38,12 @@ class _LightningState(Replicated):
         is_step_open: the work after the newest step, such as a validation, has not finished.
         is_epoch_open: the newest epoch has not finished.
         open_loops: the counters of the loops, if the trainer ends an epoch that is not complete.
+        models: the files of its `ModelCheckpoint` callbacks.
     """
 
     def __init__(self, job: Loop, trainer: Any) -> None:
         self._job, self._trainer = job, trainer
+        self.models = SavedModels(job, trainer)
         self.open_loops: dict[str, Any] | None = None
         self.is_step_open = self.is_epoch_open = False
 
@@ -51,6 +54,7 @@ class _LightningState(Replicated):
             "accumulate": trainer.accumulate_grad_batches,
             "limits": self._limits(),
             "callbacks": {name: its.state_dict() for name, its in self._callbacks().items()},
+            "models": self.models.state_dict(),
             "metrics": dict(trainer.callback_metrics),
             "should_stop": trainer.should_stop,
             "is_step_open": self.is_step_open,
@@ -63,7 +67,8 @@ class _LightningState(Replicated):
         self._convert_batches(state["accumulate"])
         for name, callback in self._callbacks().items():
             if name in state["callbacks"]:
-                callback.load_state_dict(state["callbacks"][name])
+                callback.load_state_dict(self.models.with_history(name, state["callbacks"][name]))
+        self.models.load_state_dict(state["models"])
         trainer.callback_metrics.update(state["metrics"])
         limits = self._limits() if self._job.is_start else state["limits"]
         self._job.note_changes(state["limits"], limits)
@@ -178,14 +183,6 @@ def _plain(value: Any) -> Any:
     return None if value is None else value.item()
 
 
-class _Devices(list[Any]):
-    """The devices of the ranks. Lightning looks up its device by LOCAL_RANK, which can be larger
-    than the number of ranks after the loss of a rank."""
-
-    def __getitem__(self, index: Any) -> Any:
-        return super().__getitem__(0)
-
-
 class LightningAdapter:
     """Connects one trainer with one job."""
 
@@ -207,8 +204,9 @@ class LightningAdapter:
         loop.on_run_start, loop.on_advance_end = self.begin_steps, self.end_step
         loop.val_loop.run, strategy.process_dataloader = self.validate, self.process_dataloader
         self._to_device, strategy.batch_to_device = strategy.batch_to_device, self.batch_to_device
-        strategy.parallel_devices = _Devices([job.device] * job.world_size)
+        strategy.parallel_devices = Devices([job.device] * job.world_size)
         timeouts.note(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
+        keep_versions(job, trainer)
         self._is_after_fault = job.step > 0
         if self._is_after_fault:
             trainer.num_sanity_val_steps = 0
@@ -242,7 +240,7 @@ class LightningAdapter:
         self._loader = self._job.make_loader(
             dataloader,
             accumulate=self._trainer.accumulate_grad_batches,
-            seed=int(os.environ.get("PL_GLOBAL_SEED", "0")),
+            seed=global_seed(),
         )
         return self._loader
 
@@ -272,6 +270,7 @@ class LightningAdapter:
             self._job.skip_to(self._loader, epoch, num_steps)
         if 0 < trainer.estimated_stepping_batches < math.inf:
             self._job.show_total(int(trainer.estimated_stepping_batches))
+        self._state.models.begin()
         self._job.protect(
             {
                 "model": trainer.lightning_module,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
@@ -35,11 +36,13 @@ class Loop(Protocol):
     Attributes:
         is_start: an earlier start of the job has made the restored step. The script may have other
             settings now, and these count.
+        is_repeated: the train function was called before, also in an earlier start.
     """
 
     device: torch.device
     world_size: int
     is_start: bool
+    is_repeated: bool
 
     @property
     def first_world_size(self) -> int:
@@ -60,6 +63,17 @@ class Loop(Protocol):
     @property
     def is_after_batches(self) -> bool:
         """Whether `end_batches` was called, and `end_epoch` not yet."""
+
+    def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
+        """Return the same value on all ranks, and in all calls of this start. Collective.
+
+        Call this before `protect`. The result is None if the other ranks cannot answer, as in a
+        rehearsal.
+
+        Args:
+            choose: makes the value, which must be valid JSON. Only rank 0 calls it, once in each
+                start. It gets the value of the earlier start, or None.
+        """
 
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
         """Return the loader that takes the place of the framework's; see `Job.loader`."""
@@ -89,7 +103,10 @@ class Loop(Protocol):
         """Compare the ranks if the user has asked for that, because the model may be saved next."""
 
     def begin_section(self, name: str, *, may_write: bool = True) -> OpenSection:
-        """Begin work between two steps. Without `may_write`, it must not change parameters."""
+        """Begin work between two steps. The adapter repeats it after a fault.
+
+        Without `may_write`, it must not change parameters.
+        """
 
     def end_batches(self) -> None:
         """Begin the work after the batches of an epoch. It runs again if a fault interrupts it."""

@@ -70,7 +70,7 @@ class Handover(msgspec.Struct, frozen=True):
 
     Attributes:
         directory: the temporary directory of this worker. "": there is none, so the worker cannot
-            continue in a fresh interpreter.
+            continue in a fresh interpreter. The workers of a node share its parent.
         local_rank: None for a spare.
         is_late: other processes of the job have already reached the train function.
         command, start_directory: the command that runs the script in a fresh interpreter, and its

@@ -29,7 +29,7 @@ from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderC
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
-from resilient.frameworks import accelerate
+from resilient.frameworks import accelerate, fabric
 from resilient.gradients.pipeline import Pipeline
 from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
@@ -43,7 +43,7 @@ from resilient.stderr import say
 from resilient.torch_private import ddp, gloo
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
-from resilient.training import epochs, first_call, first_weights, sections, starts
+from resilient.training import choices, epochs, first_call, first_weights, sections, starts
 from resilient.training.batch_hooks import BatchHooks
 from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
@@ -98,6 +98,7 @@ class TrainCall:
             group=lambda: self.steps.gradients.group,
         )
         accelerate.begin_generation(device)
+        fabric.begin_generation(device, generation_context.rank, point.step)
 
     @property
     def step(self) -> int:
@@ -125,6 +126,19 @@ class TrainCall:
         if not first.seed:
             first.seed = self._saved_tree.get(first_call.NAME, {}).get("seed") or seed_of_start
         seed_rank(first.seed, self.generation_context.rank, unseeded)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the train function was called before, also in an earlier start."""
+        return bool(self.generation_context.generation or self.generation_context.resume_point.step)
+
+    def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
+        """See `Loop.choose_once`."""
+        has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
+        if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
+            return None
+        context, on_disk = self.context, self._saved_tree
+        return choices.choose_once(context, self.generation_context, on_disk, name, choose)
 
     @functools.cached_property
     def _saved_tree(self) -> dict[str, Any]:
@@ -218,6 +232,7 @@ class TrainCall:
         loader = hooks.loader = kind(of_job, *arguments, **options)
         hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
         accelerate.watch(loader, hooks)
+        fabric.watch()
         self._batch_hooks.append(hooks)
         return loader
 
@@ -349,10 +364,11 @@ class TrainCall:
             num_ranks = loader.first_world_size
 
         def unwrap(value: Any) -> Any:
-            return accelerate.unwrap(ddp.unwrap(value), num_ranks)
+            return accelerate.unwrap(ddp.unwrap(fabric.unwrap(value)), num_ranks)
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
         objects[first_call.NAME] = self.context.first_call
+        objects |= accelerate.numbered_saves(self.choose_once, is_repeated=self.is_repeated)
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
         # Such an object must be equal on all ranks, but each stage has other parameters.
         objects[KeptGradients.NAME] = KeptGradients([] if self._has_stages else optimizers)

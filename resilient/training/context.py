@@ -93,6 +93,7 @@ class ProcessContext:
         has_result: the train function has returned something else than None.
         trial: the order of `resilient check`, if this command has started the job.
         metrics: writes the values of `job.log`.
+        node_directory: a temporary directory that the workers of this node share, or "".
         first_random_state: state of the random number generators before the first call of the train
             function.
         interrupted_section_step: the step after which an exception has interrupted a section or
@@ -115,6 +116,7 @@ class ProcessContext:
     has_result: bool = False
     trial: Trial | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
+    node_directory: str = ""
     first_random_state: Generators | None = None
     interrupted_section_step: int = -1
     streams: ShardCache = field(default_factory=ShardCache)

@@ -24,6 +24,9 @@ from resilient.state.objects import Replicated
 NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""
 
+CHOICE = "choice:"
+"""The beginning of the keys in `FirstCall.choices`."""
+
 _CLASS = "class"
 _SEED_KEY = "first_call/seed"
 
@@ -36,12 +39,14 @@ class FirstCall(Replicated):
         seed: the seed of the training, or 0 until this process knows it.
         hyperparameters: a result of `hyperparameters_of`.
         built: the same for the current call.
+        choices: the values of choices.py as JSON. Those of this start replace the restored ones.
     """
 
     def __init__(self) -> None:
         self.world_size = self.seed = 0
         self.hyperparameters: dict[str, str] = {}
         self.built: dict[str, str] = {}
+        self.choices: dict[str, str] = {}
 
     def offer_seed(self, store: Store) -> None:
         """Put the seed into the store of a generation, if it is known to be that of the state."""
@@ -84,12 +89,16 @@ class FirstCall(Replicated):
 
     def state_dict(self) -> dict[str, Any]:
         # A flat dictionary is cheap in each commit, and a checkpoint stores it as it is.
-        return {"world_size": self.world_size, "seed": self.seed, **self.hyperparameters}
+        numbers = {"world_size": self.world_size, "seed": self.seed}
+        return {**numbers, **self.hyperparameters, **self.choices}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         _check_classes(state, self.built)
         rest = dict(state)
         self.world_size, self.seed = rest.pop("world_size"), rest.pop("seed")
+        self.choices = {
+            key: rest.pop(key) for key in state if key.startswith(CHOICE)
+        } | self.choices
         self.hyperparameters = rest
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -33,6 +34,8 @@ class FrameworkLoop:
     def __init__(self, call: TrainCall, objects: dict[str, Any]) -> None:
         self.device, self.world_size = call.device, call.generation_context.world_size
         self.is_start = call.generation_context.resume_point.is_start
+        self.is_repeated = call.is_repeated
+        call.steps.sections.are_repeated = True
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property
@@ -54,6 +57,9 @@ class FrameworkLoop:
     @property
     def is_after_batches(self) -> bool:
         return self._steps.is_after_batches
+
+    def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
+        return self._call.choose_once(name, choose)
 
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
         if plain.batch_sampler is None:

@@ -26,7 +26,7 @@ from resilient.data.loader import arguments_of
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
-from resilient.frameworks import accelerate
+from resilient.frameworks import accelerate, fabric
 from resilient.state.gather import gather
 from resilient.state.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
@@ -48,6 +48,7 @@ def divert(trial: Trial, function: Callable[[Any], object], init_process_group: 
     if init_process_group:
         groups.join_from_environment(job.device)
     with groups.made_already() if init_process_group else nullcontext(), suppress(AlreadyReturned):
+        accelerate.renew_arguments()
         function(job)
     if dist.is_initialized():
         dist.barrier()
@@ -123,8 +124,11 @@ class PlainJob:
             yield epoch
 
     def protect(self, **objects: Any) -> None:
-        for name, value in objects.items():
+        for name, wrapped in objects.items():
+            value = fabric.unwrap(wrapped)
             if isinstance(value, DataLoader):
+                if value is not wrapped and value.sampler in self._samplers:
+                    value.sampler.seed = value.sampler.seed or fabric.global_seed()  # type: ignore[attr-defined]
                 self._follow(value)
             is_prepared = type(value).__name__ == "AcceleratedOptimizer"
             objects[name] = value.optimizer if is_prepared else ddp.unwrap(value)

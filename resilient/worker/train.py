@@ -47,6 +47,7 @@ from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.frameworks import accelerate
 from resilient.ipc import startup, wire
 from resilient.ipc.node_memory import NodeMemory
 from resilient.ipc.node_test import NETWORK_PREFIXES
@@ -161,6 +162,7 @@ def train(
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
+                    accelerate.renew_arguments()
                     with suppress(AlreadyReturned):
                         result = fn(Job(call), *args, **kwargs)
                     call.context.has_result = result is not None
@@ -550,6 +552,7 @@ class _Worker:
             parallel=parallel,
             trial=read_trial(),
             metrics=MetricsLog(settings.metrics_directory, say),
+            node_directory=os.path.dirname(client.handover.directory),
         )
         # The error that the train function has raised in the newest generation, unless an abort or
         # a failed collective has caused it.

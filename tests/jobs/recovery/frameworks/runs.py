@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from tests.jobs.recovery.harness import Launch, Run, final_state
+from tests.support.torchrun import torchrun
 
 PACKAGES = {"trainer": "transformers", "accelerate": "accelerate", "lightning": "lightning"}
 HAS_FRAMEWORKS = any(map(importlib.util.find_spec, PACKAGES.values()))
@@ -79,6 +80,16 @@ def finish(
 def reference(unbroken: Callable[..., Run], name: str, *arguments: str, num_ranks: int = 2) -> Run:
     """Return the run of the script of a framework without a fault, which the tests share."""
     return unbroken(*arguments, script=script_of(name), num_ranks=num_ranks)
+
+
+def plain_under_torchrun(name: str, out: Path, *arguments: str) -> None:
+    """Run the script of a framework without resilient, on two ranks."""
+    script = script_of(name)
+    (out / "run.py").write_text(
+        f"import runpy, sys; sys.path.append({str(script.parent)!r})\n"
+        f"runpy.run_path({str(script)!r}, run_name='__main__')"
+    )
+    torchrun(out / "run.py", "--plain", f"--out={out}", *arguments)
 
 
 def stopped_and_started_again(

@@ -80,6 +80,24 @@ def check_trl(out: str) -> None:
     main()
 
 
+def check_early_arguments(out: str) -> None:
+    import trl
+
+    options = {"use_cpu": True, "bf16": False}
+    works, refused = trl.SFTConfig(out, **options), trl.GRPOConfig(out, **options)
+
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        from transformers import Trainer
+
+        assert works.world_size == 1
+        job.adapt(Trainer(Model(1, 1), works))
+        with pytest.raises(resilient.ConfigError, match="parse it inside the train function"):
+            job.adapt(Trainer(Model(1, 1), refused))
+
+    main()
+
+
 def check_accelerate(out: str) -> None:
     from accelerate import Accelerator, state
 
@@ -145,7 +163,9 @@ def check_refusals(out: str) -> None:
     main()
 
 
-@pytest.mark.parametrize("name", ["transformers", "trl", "accelerate", "lightning", "refusals"])
+@pytest.mark.parametrize(
+    "name", ["transformers", "trl", "early_arguments", "accelerate", "lightning", "refusals"]
+)
 def test_contract(warm, tmp_path, name):
     """Each check has its own process, because the frameworks keep state in the process."""
     assert "checked" in run_alone(warm, tmp_path / "log", Path(__file__), name, str(tmp_path))

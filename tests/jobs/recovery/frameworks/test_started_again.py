@@ -17,6 +17,7 @@ from tests.jobs.recovery.frameworks.runs import (
     assert_close,
     finish,
     options,
+    plain_under_torchrun,
     reference,
     script_of,
 )
@@ -24,20 +25,14 @@ from tests.jobs.recovery.frameworks.test_random_kills import arguments_of
 from tests.jobs.recovery.harness import final_state
 from tests.support.forms import nightly
 from tests.support.seeds import SEED
-from tests.support.torchrun import torchrun
 
 pytestmark = NEEDS_FRAMEWORKS
 
 
 def assert_same_as_torchrun(out: Path, name: str, *arguments: str) -> None:
     """Run the script without resilient, and compare the final states of both ranks."""
-    script, right = script_of(name), out.with_name("torchrun")
-    right.mkdir()
-    (right / "run.py").write_text(
-        f"import runpy, sys; sys.path.append({str(script.parent)!r})\n"
-        f"runpy.run_path({str(script)!r}, run_name='__main__')"
-    )
-    torchrun(right / "run.py", "--plain", f"--out={right}", *arguments)
+    (right := out.with_name("torchrun")).mkdir()
+    plain_under_torchrun(name, right, *arguments)
     for rank in range(2):
         got, expected = (final_state(its, rank) for its in (out, right))
         assert expected["model"] and got["steps"] == expected["steps"]
