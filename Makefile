@@ -124,7 +124,7 @@ FRAMEWORKS          := -e '.[dev,transformers,accelerate,lightning]' trl dataset
 PACKAGES.run        := -e '.[demo,etcd]'
 PACKAGES.dev        := -e '.[dev]'
 PACKAGES.ray        := -e '.[dev,ray]' 'ray[train]'
-PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium
+PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 

@@ -29,6 +29,8 @@ nav:
       - TRL: guide/trl.md
       - Accelerate: guide/accelerate.md
       - Lightning: guide/lightning.md
+      - Lightning Fabric: guide/fabric.md
+      - Hydra: guide/hydra.md
   - Operate:
       - Several nodes: operate/multi-node.md
       - Broken machines: operate/broken-machines.md
