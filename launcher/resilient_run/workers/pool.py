@@ -19,6 +19,7 @@ import asyncio
 import os
 import signal
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -791,15 +792,18 @@ class WorkerPool:
         plan, on_disk = self.plan, self.newest_checkpoint
         if plan is None or on_disk is None or self._is_closed or not self.managed:
             return {}
-        in_memory = [
-            checkpoint.step
+        found = [
+            checkpoint
             for checkpoint in self._memory.checkpoints()
-            if checkpoint.num_shards == 1  # for shards, only the ranks know what other nodes have
             if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
         ]
+        num_here = Counter(version for version, _ in {(its.version, its.shard) for its in found})
+        in_memory = [its.step for its in found if num_here[its.version] == its.num_shards]
+        of_all_nodes = self._memory.whole_steps()  # only the ranks know what other nodes have
+        in_memory += [of_all_nodes["memory"]] if "memory" in of_all_nodes else []
         return {
             "memory": max(in_memory, default=None),
-            **self._memory.whole_steps(),
+            **{place: step for place, step in of_all_nodes.items() if place != "memory"},
             "disk": max(on_disk, self._persisted_by_ended) or None,
         }
 

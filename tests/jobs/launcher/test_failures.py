@@ -102,7 +102,7 @@ FAILURES = {
     ),
     "on all ranks": Failure(
         "raise ValueError('3 heads')", 1, "raised ValueError: 3 heads", "main", "the script",
-        script=MANAGED.replace("and job.rank == 1: STEP", "and not torch.distributed.barrier(): STEP"),
+        script=MANAGED.replace("job.rank == 1: STEP", "not torch.distributed.barrier(): STEP"),
     ),
     "collective": Failure(
         "torch.distributed.reduce_scatter_tensor(torch.ones(3), torch.ones(4))", 70,
