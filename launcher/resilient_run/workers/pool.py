@@ -796,6 +796,7 @@ class WorkerPool:
             checkpoint
             for checkpoint in self._memory.checkpoints()
             if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
+            if checkpoint.num_shards == 1 or plan.num_nodes == 1
         ]
         num_here = Counter(version for version, _ in {(its.version, its.shard) for its in found})
         in_memory = [its.step for its in found if num_here[its.version] == its.num_shards]
