@@ -84,9 +84,9 @@ def _parser() -> argparse.ArgumentParser:
     checkpoints.set_defaults(command=_checkpoints)
     export = commands.add_parser(
         "export",
-        help="write the trained module to a .safetensors or .pt file",
-        description="Write the parameters and buffers of the module in a checkpoint to one file, "
-        "which load_state_dict() accepts.",
+        help="write the trained module, or another protected object, to a .safetensors or .pt file",
+        description="Write a protected object in a checkpoint to one file, which its "
+        "load_state_dict() accepts. By default, this is the only module.",
     )
     export.add_argument(
         "checkpoint",
@@ -98,7 +98,7 @@ def _parser() -> argparse.ArgumentParser:
         "--object",
         default="",
         metavar="NAME",
-        help="the name that the module has in job.protect(); needed if there are several modules",
+        help="the name that the object has in job.protect(); needed unless it is the only module",
     )
     export.set_defaults(command=_export)
     return parser

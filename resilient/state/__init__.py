@@ -2,7 +2,8 @@
 
 * `protect` keeps the state of a process, so that the training can continue after a fault.
 * `restore` gives each rank of a new generation its share of the state, which `parts` defines.
-  `rank_shards` finds whole tensors that differ between the ranks.
+  `rank_shards` finds whole tensors that differ between the ranks, and `owners` the objects that
+  only some ranks have.
 * `registry` and `optimizers` read and write the objects that are equal on all replicas.
 * `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
   `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
@@ -13,6 +14,6 @@
 * `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and
   `checkpoint_reader` handle checkpoints on disk. `writer_process` writes them outside the workers.
 * `encoding` converts plain values to bytes, and `gather` exchanges them between ranks.
-* `export` writes the trained module as a plain state dict. `fingerprint` computes checksums of
+* `export` writes a protected object as a plain state dict. `fingerprint` computes checksums of
   tensors.
 """

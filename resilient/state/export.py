@@ -1,7 +1,9 @@
-"""Writes the module in a checkpoint as a plain state dict, for use without `resilient`.
+"""Writes a protected object in a checkpoint as a plain state dict, for use without `resilient`.
 
-The keys are those that `load_state_dict()` of the module expects. If the checkpoint is from a job
-with `parallel=`, each shard has only a part of each tensor, and these parts are joined.
+The result is what `load_state_dict()` of the object expects. Any other object becomes its content,
+without classes. If the checkpoint is from a job with `parallel=`, each shard has only a part of
+each tensor, and these parts are joined. If an object differs between the ranks, the result is that
+of the first rank which has it, because a script would save that one.
 """
 
 from __future__ import annotations
@@ -9,34 +11,44 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from itertools import product
 from pathlib import Path
 from typing import Any
 
+import numpy
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.state.checkpoint_files import STEP_DIR, shard_dir, step_dir
+from resilient.state.checkpoint_files import (
+    STEP_DIR,
+    read_checked,
+    record_name,
+    shard_dir,
+    step_dir,
+)
 from resilient.state.checkpoint_reader import check, newest_complete, read_tensors, read_tree
-from resilient.state.encoding import dtype_of
+from resilient.state.encoding import Node, dtype_of, unpack
 from resilient.state.nested import SEPARATOR
+from resilient.state.optimizers import groups_of, names_of
+from resilient.state.owners import object_of
 from resilient.state.parts import Placement, placement_of
+from resilient.state.rank_state import record_of
 from resilient.state.reshard_plan import Span
 from resilient.state.sharding import classes_of, layouts_of
-from resilient.state.snapshot import NAMES, Tensors
+from resilient.state.snapshot import NAMES, RANK, Tensors
+from resilient.state.values import content_of, load
 from resilient.stderr import say
 
 
 def export(checkpoint: str, out: str, name: str = "") -> str:
-    """Write the parameters and persistent buffers of a module to a `.safetensors` or `.pt` file.
+    """Write the state of a protected object to a `.safetensors` or `.pt` file.
 
     Args:
         checkpoint: the directory of one step, or a checkpoint directory, of which the newest step
             is used.
-        name: the name of the module in `job.protect()`, or of the plain object that contains it.
-            "": the only module.
+        name: the name of the object in `job.protect()`. "": the only module.
 
     Returns:
         A line that tells the user what was written.
@@ -54,11 +66,11 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
             check(path)
         else:
             path = _newest_in(path)
-        name, state = read_module(path, name)
+        name, state = read_object(path, name)
     except CheckpointError as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
-    _write(state, Path(out))
-    return f"{out}: {len(state)} tensors of {name!r} from {path}"
+    _write(state, name, Path(out))
+    return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
 
 
 def _newest_in(directory: Path) -> Path:
@@ -71,45 +83,154 @@ def _newest_in(directory: Path) -> Path:
     return step_dir(directory, step)
 
 
-def read_module(path: Path, name: str = "") -> tuple[str, Tensors]:
-    """Return the name and the state dict of a module in the checkpoint of one step.
+def read_object(path: Path, name: str = "") -> tuple[str, Any]:
+    """Return the name and the state of an object in the checkpoint of one step.
 
-    The checksums of the files are not compared.
+    The checksums of the tensors are not compared.
 
     Raises:
-        ConfigError: there is no such module, or there are several and no name was given.
+        ConfigError: there is no such object, or it has no tensors. Or no name was given, and there
+            is not exactly one module.
         CheckpointError: the checkpoint is damaged.
     """
-    num_shards = check(path, thorough=False).num_shards
-    shards = [shard_dir(path, shard, num_shards) for shard in range(num_shards)]
-    trees = [read_tree(shard) for shard in shards]
-    modules: dict[str, dict[str, str]] = {}
-    for tree in trees:  # a pipeline stage has a part of the module's names
-        for module, names in tree.get(NAMES, {}).items():
-            modules.setdefault(module, {}).update(names)
-    known = ", ".join(sorted(modules)) or "none"
-    fitting = [name] if name in modules else _modules_in(name, modules)
-    if name and not fitting:
-        raise ConfigError(f"there is no module {name!r} in {path}. Its modules: {known}")
-    if len(fitting) != 1:
-        raise ConfigError(f"choose a module of {path} with --object. Its modules: {known}")
-    (name,) = fitting
-    wanted = set(modules[name].values())
-    placement = placement_of(trees[0])
-    # If each rank had whole tensors, a script would save those of rank 0.
-    tensors = (
-        _join(shards, placement, wanted) if placement.tables else read_tensors(shards[0], wanted)
-    )
-    if missing := sorted(wanted - tensors.keys()):
+    checkpoint = _Checkpoint(path)
+    names = checkpoint.names
+    known = f"Its objects: {', '.join(sorted(names)) or 'none'}"
+    if not name:
+        modules = [its for its, keys in checkpoint.modules.items() if "" not in keys]
+        fitting = [its for its in modules if SEPARATOR not in its] or modules
+        if len(fitting) != 1:
+            raise ConfigError(f"choose an object of {path} with --object. {known}")
+        (name,) = fitting
+    if name not in names:
+        raise ConfigError(f"there is no object {name!r} in {path}. {known}")
+    state, prefix = _loadable(checkpoint.read(name)), name + SEPARATOR
+    inside = [its for its in checkpoint.modules if its.startswith(prefix)]
+    if len(inside) == 1 and all(its.numel() == 1 for its in _tensors_in(state, name).values()):
+        return inside[0], checkpoint.read(inside[0])  # an average with its counter, for example
+    for its in inside:
+        state[its.removeprefix(prefix).replace(SEPARATOR, ".")] = checkpoint.read(its)
+    if not _tensors_in(state, name):
+        raise ConfigError(f"{name!r} has no tensors in {path}. {known}")
+    return name, state
+
+
+class _Checkpoint:
+    """The objects in the checkpoint of one step.
+
+    Attributes:
+        modules: see NAMES.
+        names: of all objects of the script.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._manifest = path, check(path, thorough=False)
+        num_shards = self._manifest.num_shards
+        self._shards = [shard_dir(path, shard, num_shards) for shard in range(num_shards)]
+        self._trees = [read_tree(shard) for shard in self._shards]
+        self._placement = placement_of(self._trees[0])
+        self.modules: dict[str, dict[str, str]] = {}
+        for tree in self._trees:  # a pipeline stage has a part of the module's names
+            for module, names in tree.get(NAMES, {}).items():
+                self.modules.setdefault(module, {}).update(names)
+        in_trees = {key for tree in self._trees for key in tree if "." not in key}
+        self.names = {*self.modules, *in_trees, *self._placement.owners}
+
+    def read(self, name: str) -> Any:
+        """Return the state of an object, without the modules that have names of their own."""
+        if name in self.modules:
+            return self._read_module(name)
+        node = next((tree[name] for tree in self._trees if name in tree), None)
+        if node is None:
+            return self._read_fields(name)
+        if isinstance(node, list) and isinstance(node[0], list):  # a tag would be a number
+            return self._read_optimizer(name, node)
+        return self._unpack(node, next(i for i, tree in enumerate(self._trees) if name in tree))
+
+    def _read_module(self, name: str) -> Any:
+        keys, wanted = self.modules[name], set(self.modules[name].values())
+        if self._placement.tables:
+            tensors = _join(self._shards, self._placement, wanted)
+        else:
+            shard = next(i for i, tree in enumerate(self._trees) if name in tree[NAMES])
+            tensors = read_tensors(self._shards[shard], wanted)
+        _check_complete(tensors, wanted)
+        state = {key: tensors[source] for key, source in keys.items()}
+        return state.get("", state)
+
+    def _read_optimizer(self, name: str, node: Node) -> dict[str, Any]:
+        if len(self._shards) > 1:
+            raise ConfigError(
+                f"the state of {name} is divided among the ranks, and cannot be exported: save it "
+                "in the script, as without resilient"
+            )
+        groups, first = [], 0
+        for group, names in zip(groups_of(node), names_of(node), strict=True):
+            groups.append(self._unpack(group, 0) | {"params": [*range(first, first + len(names))]})
+            first += len(names)
+        state = {self._unpack(index, 0): self._unpack(its, 0) for index, its in node[1]}
+        return {"state": state, "param_groups": groups}
+
+    def _read_fields(self, name: str) -> Any:
+        """Return the content of an object that may differ between the ranks; see objects.py."""
+        rank, *_ = self._placement.owners.get(name, (0,))
+        records = [record_of(tree[RANK][0]) for tree in self._trees]
+        shard = next((i for i, its in enumerate(records) if its.rank == rank), 0)
+        record = records[shard]
+        if record.rank != rank and record_name(rank) in self._manifest.files:
+            record = record_of(read_checked(self._path, self._manifest, record_name(rank)))
+        values = {key: its for key, its in record.values.items() if object_of(key) == name}
+        large = self._trees[shard][RANK][1]
+        is_lost = any(not data and key not in large for key, data in values.items())
+        if is_lost or (record.rank != rank and name in self._placement.owners):
+            raise ConfigError(f"{self._path} lacks {name} of rank {rank}: choose another step")
+        fields = {
+            key.partition(".")[2]: content_of(
+                load(data) if data else self._unpack(large[key], shard)
+            )
+            for key, data in values.items()
+        }
+        whole = fields.pop("", {})
+        return whole | fields if fields else whole
+
+    def _unpack(self, node: Node, shard: int) -> Any:
+        wanted: set[str] = set()
+        unpack(node, lambda key, kind: wanted.add(key) or torch.empty(0))  # type: ignore[func-returns-value]
+        tensors = read_tensors(self._shards[shard], wanted) if wanted else {}
+        _check_complete(tensors, wanted)
+        return unpack(node, lambda key, kind: tensors[key])
+
+
+def _check_complete(tensors: Tensors, wanted: Collection[str]) -> None:
+    if missing := sorted(set(wanted) - tensors.keys()):
         raise CheckpointCorrupt(f"{missing[0]} is missing")
-    return name, {key: tensors[source] for key, source in modules[name].items()}
 
 
-def _modules_in(name: str, modules: Collection[str]) -> list[str]:
-    """Return the modules inside the plain object with this name. "": those with their own names."""
-    if name:
-        return [its for its in modules if its.startswith(name + SEPARATOR)]
-    return [its for its in modules if SEPARATOR not in its] or list(modules)
+def _loadable(value: Any) -> Any:
+    """Return a value that `torch.load` reads on any machine, and without numpy."""
+    if isinstance(value, dict):
+        return {key: _loadable(its) for key, its in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value)(map(_loadable, value))
+    if isinstance(value, numpy.ndarray) and value.dtype.kind in "biufc":
+        return torch.from_numpy(value)
+    if isinstance(value, (numpy.ndarray, numpy.generic)):
+        return value.tolist()
+    return value.cpu() if isinstance(value, torch.Tensor) else value
+
+
+def _tensors_in(state: Any, name: str) -> Tensors:
+    """Return the tensors of a state by their paths, such as "shadow_params.0". A single tensor gets
+    the name of its object."""
+
+    def walk(path: str, value: Any) -> Iterator[tuple[str, torch.Tensor]]:
+        if isinstance(value, torch.Tensor):
+            yield path[1:] or name, value
+        elif isinstance(value, (dict, list, tuple)):
+            for key, its in value.items() if isinstance(value, dict) else enumerate(value):
+                yield from walk(f"{path}.{key}", its)
+
+    return dict(walk("", state))
 
 
 def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors:
@@ -156,16 +277,17 @@ def _import_safetensors() -> Any:
     return safetensors.torch
 
 
-def _write(state: Mapping[str, torch.Tensor], out: Path) -> None:
+def _write(state: Any, name: str, out: Path) -> None:
     """Write the file under another name first, so that `out` is always complete."""
     unfinished = out.with_name(f".{out.name}-{secrets.token_hex(4)}")
     try:
         if out.suffix != ".safetensors":
-            torch.save(dict(state), unfinished)
+            torch.save(state, unfinished)
         else:
             # The format has no shared memory, so tied parameters are written once for each name.
-            num_names = Counter(map(id, state.values()))
-            copies = {k: t.clone() if num_names[id(t)] > 1 else t for k, t in state.items()}
+            tensors = _tensors_in(state, name)
+            num_names = Counter(map(id, tensors.values()))
+            copies = {k: t.clone() if num_names[id(t)] > 1 else t for k, t in tensors.items()}
             _import_safetensors().save_file(copies, unfinished)
         os.replace(unfinished, out)
     except Exception as error:  # torch and safetensors raise classes of their own for a full disk

@@ -1,4 +1,4 @@
-"""Finds the modules and the optimizers inside the plain objects that a script protects.
+"""Finds the modules, optimizers, schedulers and gradient scalers inside protected plain objects.
 
 Each of them is then protected under a name of its own, such as "ema/module". So its tensors are
 restored and resharded like those of the model, and no step copies them.
@@ -6,19 +6,23 @@ restored and resharded like those of the model, and no step copies them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
-from resilient.state.marks import MAX_COMPARED
-from resilient.state.values import is_plain_object, parts_of
+from resilient.state.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
+from resilient.state.objects import State
+from resilient.state.values import is_plain_object
 
 SEPARATOR = "/"
 """Joins the parts of such a name. A dot ends the name of an object in the key of a tensor."""
 
-_MAX_DEPTH = 4
+_LIFTED = (nn.Module, Optimizer, LRScheduler, GradScaler)
 
 
 def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dict[str, Any]:
@@ -31,6 +35,8 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
     """
     found = dict(objects)
     covered = {its for value in objects.values() for its in _ids_of_state(value)}
+    modules = [value for value in objects.values() if isinstance(value, nn.Module)]
+    covered.update(id(part) for module in modules for part in module.modules())
     for name, value in objects.items():
         has_methods = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
         if has_methods or not is_plain_object(value):
@@ -44,21 +50,35 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
 
 def _ids_of_state(value: Any) -> list[int]:
     if isinstance(value, nn.Module):
-        return [*map(id, value.parameters()), *map(id, value.buffers())]
+        # A module without tensors has state, too, if it is a metric of torchmetrics, for example.
+        return [*map(id, value.parameters()), *map(id, value.buffers())] or [id(value)]
     return [id(value)]
 
 
-def _inside(path: str, value: Any, seen: set[int], depth: int = 1) -> Iterator[tuple[str, Any]]:
-    """Yield the modules and the optimizers in an object. Large containers are data."""
-    is_large = type(value) in (list, tuple, dict) and len(value) > MAX_COMPARED
-    if is_large or depth > _MAX_DEPTH or type(value).__module__.startswith("resilient."):
-        return
-    for key, part in parts_of(value).items():
-        if id(part) in seen or not isinstance(key, (str, int)):  # another key may name an address
-            continue
-        seen.add(id(part))
-        name = f"{path}.{key}".replace(".", SEPARATOR)
-        if issubclass(type(part), (nn.Module, Optimizer)):
-            yield name, part
-        else:
-            yield from _inside(name, part, seen, depth + 1)
+def _inside(name: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
+    """Yield the objects of `_LIFTED` in an object, at any depth, each with its shortest path."""
+    todo = deque([(name, value)])
+    while todo:
+        path, value = todo.popleft()
+        for key, part in _parts_in(value):
+            if type(part) in ATOMS or id(part) in seen:
+                continue
+            seen.add(id(part))
+            name = f"{path}.{key}".replace(".", SEPARATOR)
+            if issubclass(type(part), _LIFTED):
+                yield name, part
+            else:
+                todo.append((name, part))
+
+
+def _parts_in(value: Any) -> Iterable[tuple[str | int, Any]]:
+    """Return the items or the attributes of a value. Large containers are data."""
+    kind = type(value)
+    if kind.__module__.startswith("resilient.") and kind is not State:
+        return ()
+    if issubclass(kind, dict) and dict.__len__(value) <= MAX_COMPARED:
+        items = enumerate(dict.items(value))  # the text of another key may name an address
+        return [(key if type(key) in (str, int) else index, its) for index, (key, its) in items]
+    if issubclass(kind, (list, tuple, deque)):
+        return enumerate(items_of(value)) if len(value) <= MAX_COMPARED else ()
+    return attributes_of(value).items() if is_plain_object(value) else ()

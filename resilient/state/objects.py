@@ -32,7 +32,7 @@ from resilient.state.values import (
 )
 
 MAX_SMALL_BYTES = 1 << 20
-"""A field whose tensors and arrays are larger than this must be equal on all ranks."""
+"""A field whose tensors and arrays are larger than this is in no record; see rank_state.py."""
 
 
 class State(SimpleNamespace):
@@ -138,8 +138,14 @@ class _InPlace(Fields):
 
     def __init__(self, name: str, value: Any) -> None:
         self._name, self._value = name, value
+        self._shape = getattr(value, "shape", None)
 
     def read(self) -> dict[str, Any]:
+        if getattr(self._value, "shape", None) != self._shape:  # `write` would fail
+            raise ConfigError(
+                f"{self._name} has changed its shape, so it cannot be restored in place: put it "
+                "into a resilient.State"
+            )
         return {"": self._value}
 
     objects = read

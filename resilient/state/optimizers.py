@@ -13,7 +13,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice
-from operator import is_, methodcaller, ne
+from operator import is_, methodcaller
 from typing import Any
 
 import torch
@@ -44,7 +44,7 @@ class OptimizerEntry:
         params: the parameters of all groups.
         names: their names. The optimizer state refers to parameters by position, so their order
             must not change.
-        first_params: the parameters of each group at `job.protect`.
+        first_groups: copies of the parameter groups at `job.protect`.
         states: the state tensors by name, such as "optimizer.state.0.exp_avg".
     """
 
@@ -52,7 +52,7 @@ class OptimizerEntry:
         self.name = name
         self.optimizer, self.keeper = optimizer, keeper_of(optimizer)
         self.names: list[str] = []
-        self.first_params = [list(group["params"]) for group in optimizer.param_groups]
+        self.first_groups = list(map(_copy_of, optimizer.param_groups))
         self.states: Tensors = {}
         # All values of the state at the last `read`. None: the next `read` must encode them again.
         self._values: list[Any] | None = None
@@ -60,6 +60,7 @@ class OptimizerEntry:
         self._group_values: list[list[Any] | None] = []
         self._group_nodes: list[Node] = []
         self._names_by_group: list[list[str]] = []
+        self._is_regrouped = False
         self._groups_node: Node = None
         self.look_again()
 
@@ -76,8 +77,17 @@ class OptimizerEntry:
         return _order_of(self.names)
 
     def has_new_groups(self) -> bool:
-        """Return whether groups or their parameters were added or removed since `protect`."""
-        return self._read_sizes() != self._sizes
+        """Return whether groups or their parameters have changed since `look_again`."""
+        params = chain.from_iterable(group["params"] for group in self.optimizer.param_groups)
+        return self._read_sizes() != self._sizes or not all(map(is_, params, self.params))
+
+    def is_regrouped(self) -> bool:
+        """Return whether a group of `first_groups` is gone, or has other parameters now."""
+        first, now = (
+            [list(map(id, group["params"])) for group in groups]
+            for groups in (self.first_groups, self.optimizer.param_groups)
+        )
+        return first != now[: len(first)]
 
     def _read_sizes(self) -> list[int]:
         return [len(group["params"]) for group in self.optimizer.param_groups]
@@ -85,10 +95,10 @@ class OptimizerEntry:
     def drop_added(self) -> None:
         """Return to the groups and the parameters that the optimizer had at `protect`."""
         groups = self.optimizer.param_groups
-        del groups[len(self.first_params) :]
-        for group, first in zip(groups, self.first_params, strict=False):
-            if len(group["params"]) != len(first):
-                group["params"][:] = first
+        del groups[len(self.first_groups) :]
+        groups += map(_copy_of, self.first_groups[len(groups) :])
+        for group, first in zip(groups, self.first_groups, strict=True):
+            group["params"][:] = first["params"]
 
     def read(self) -> Node:
         """Return the encoded hyperparameters and state. Tensors are replaced by their names in
@@ -133,6 +143,7 @@ class OptimizerEntry:
             self._group_nodes = [None] * len(groups)
             names = iter(self.names)
             self._names_by_group = [list(islice(names, len(its["params"]))) for its in groups]
+            self._is_regrouped = self.is_regrouped()
         changed = False
         for index, group in enumerate(groups):
             values = list(group.values())
@@ -151,8 +162,7 @@ class OptimizerEntry:
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
             self._group_values[index] = values if immutable else None
         if changed:  # create a new list, because snapshots refer to the old one
-            is_resized = any(map(ne, self._sizes, map(len, self.first_params)))
-            self._groups_node = [list(self._group_nodes), self._names_by_group, is_resized]
+            self._groups_node = [list(self._group_nodes), self._names_by_group, self._is_regrouped]
         return self._groups_node
 
     def check(self, node: Node) -> None:
@@ -275,9 +285,9 @@ def keeper_of(optimizer: Optimizer) -> Optimizer:
     )
 
 
-def has_resized_group(node: Node) -> bool:
-    """Return whether the script has changed the size of a group during the training. Otherwise,
-    another size means that it builds another optimizer now."""
+def was_regrouped(node: Node) -> bool:
+    """Return whether the script has changed the parameters of a group during the training.
+    Otherwise, other parameters mean that it builds another optimizer now."""
     return bool(node[0][2])
 
 
@@ -345,6 +355,10 @@ class KeptGradients(Replicated):
 
 def _order_of(names: Iterable[str]) -> int:
     return zlib.crc32("\n".join(names).encode())
+
+
+def _copy_of(group: dict[str, Any]) -> dict[str, Any]:
+    return group | {"params": list(group["params"])}
 
 
 def _without_params(group: dict[str, Any]) -> dict[str, Any]:

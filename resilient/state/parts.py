@@ -43,6 +43,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
         was_resized: whole tensors differ between the ranks, and the number of ranks has changed at
             some time in the job.
         shapes: the whole shape of each tensor of the optimizer state that is a DTensor.
+        owners: the ranks of each object that only some ranks protect; see owners.py.
     """
 
     mesh: Mesh = (1, 1, 1)
@@ -53,6 +54,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     generation: int = -1
     was_resized: bool = False
     shapes: dict[str, tuple[int, ...]] = {}
+    owners: dict[str, tuple[int, ...]] = {}
 
     @property
     def world_size(self) -> int:

@@ -55,7 +55,8 @@ from resilient.state.memory_checkpoint import (
     MemoryCheckpoints,
     Readiness,
 )
-from resilient.state.objects import Replicated
+from resilient.state.objects import MAX_SMALL_BYTES, Replicated
+from resilient.state.owners import Owners, find_owners, object_of
 from resilient.state.parts import Mesh, Placement, as_part, placement_of
 from resilient.state.rank_state import (
     EpochStart,
@@ -72,7 +73,7 @@ from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors,
 from resilient.state.transfer import Link
 from resilient.state.values import load
 from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import local_tensor, scale_of, version_of
+from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
@@ -196,6 +197,8 @@ class Protected:
         self.local_group: int | None = None
         self._old_group: int | None = None  # see `RankOptions`
         self._unused: rank_shards.UnusedStates | None = None
+        self._has_replicas = False  # another rank has the shard of this one
+        self._has_named_large = False
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
         self._states: Tensors = {}  # of all optimizers
@@ -272,7 +275,8 @@ class Protected:
             self._give_up()
         if is_initial:  # other ranks have step 0 after the next collective
             self.rank_state.begin()
-        place = Placement(layout, generation=generation)
+        registry, owners = self._find_owners(registry, on_disk)
+        place = Placement(layout, generation=generation, owners=owners)
         restoration = Restoration(registry, place, old_id, rank, group, link, has_tables=bool(mesh))
         holdings = self._holdings(resume_point)
         if on_disk is not None:
@@ -294,14 +298,43 @@ class Protected:
         self._plan_comparison(registry, restoration)
         self._settle(resume_point)
         self._begin_copies((step, old_id or 0) if restoration.reads_memory else None)
+        self._compare_owners()
         return step
+
+    def _find_owners(
+        self, registry: ProtectedObjects, on_disk: Placement | None
+    ) -> tuple[ProtectedObjects, Owners]:
+        """Return a registry that knows which objects only some ranks have, and these ranks.
+        Collective.
+
+        On a mesh, the tables say which ranks have a module, and its optimizer follows it.
+        """
+        objects, is_sharded = registry.objects, registry.is_sharded
+        owners = find_owners(registry.of_rank if is_sharded else objects, self._peers())
+        if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
+            registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
+        self.rank_state.of_some = registry.of_some  # the restore adds the names of the old state
+        return registry, owners
+
+    def _compare_owners(self) -> None:
+        """Make the state of each rank a shard now, if the restore has given an owner large state
+        that no other rank could give. Collective."""
+        is_initial = self._resume_point.kind is ResumeKind.INITIAL
+        if is_initial or self.placement.sharding_id or not self.placement.owners:
+            return
+        must_compare = self.must_compare
+        self.must_compare, unused = False, self._unused
+        self.compare_tensors(has_ddp=True)
+        self.compare_ranks()
+        if not self.placement.sharding_id:
+            self.must_compare, self._unused = must_compare, unused
 
     def _restore(
         self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
     ) -> None:
         """Give the objects the state of the resume point from memory or disk. Collective."""
         point, record, others = self._resume_point, holdings.record, []
-        snapshot = restoration.load(point.step, holdings, self._note)
+        snapshot = restoration.load(point.step, holdings, self._note, is_start=point.is_start)
         num_sections = num_sections_in(snapshot.tree)
         if point.kind is ResumeKind.MEMORY:
             record = self._find_record(predecessor, num_sections)
@@ -311,6 +344,10 @@ class Protected:
             self._loaded = point.step, num_sections
             new_fields = self.rank_state.find_new_fields(snapshot) if point.is_start else []
             self._changes += [f"{its} is new" for its in new_fields]
+            self._changes += restoration.changed_owners(snapshot) if point.is_start else []
+            if (old := restoration.heirs.get(self._rank, self._rank)) != self._rank:
+                data = checkpoint_reader.load_record(self._directory(), point.step, old)
+                others = [data] if data else []
         restoration.restore_rank(self.rank_state, snapshot, record, others)
 
     def _plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
@@ -430,6 +467,7 @@ class Protected:
         """
         self._writes = self._rank == shards.index(self.placement.shard)
         self._publishes = self._rank == shards.index(0)
+        self._has_replicas = shards.count(self.placement.shard) > 1
         places = [(its.node, shard) for its, shard in zip(self._options, shards, strict=True)]
         if self._rank == places.index(own := places[self._rank]):
             self._result_share = MAX_SHARE_OF_MEMORY / len(
@@ -752,9 +790,7 @@ class Protected:
             self._unused.drop()
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.begin_batches()  # an epoch may have no batches
-        if self._num_commits < FIRST_STEPS or any(
-            entry.has_new_groups() for entry in self._registry.optimizers
-        ):
+        if self._num_commits < FIRST_STEPS or self._registry.is_outdated():
             self._look_again()
         self._num_commits += 1
         snapshot = self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
@@ -762,16 +798,41 @@ class Protected:
             self._live = self._as_result(snapshot)
             self.rank_state.accept(step, self._live.snapshot.tree[RANK][0])
         if self.placement.tables:
-            shard_checks.check_others(snapshot.others)
+            # The large values of an owner are in its shard, unless a replica could replace it.
+            own = () if self._has_replicas else self.placement.owners
+            others = snapshot.others.items()
+            shard_checks.check_others(
+                {key: its for key, its in others if object_of(key) not in own}
+            )
             if self._num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
                 shard_checks.check_states(self._registry, snapshot.tree)
 
     def compare_ranks(self) -> None:
-        """Compare the small values of all ranks, and share their known writes. Collective."""
-        self.rank_state.compare(self._peers())
+        """Compare the values of all ranks, and share their known writes. Collective."""
+        if large := self.rank_state.compare(self._peers()):
+            self._keep_apart(large[0])
         known = self._known_writes
         for words in _all_gather([known.early, known.before_batches], self._peers()):
             known.learn(*words)
+
+    def _keep_apart(self, key: str) -> None:
+        """Give each rank a shard, because a large value differs between the ranks. Collective."""
+        placement, registry = self.placement, self._registry
+        if registry is None or self._live is None or placement.num_shards == self._world_size:
+            return
+        if not (placement.tables or self.keeps_copy or self.verify_every):
+            self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
+        elif object_of(key) in registry.of_some:
+            if not placement.tables:  # else `commit` knows whether this rank has a replica
+                raise _unshardable(object_of(key))
+        elif self._rank == 0 and not self._has_named_large:
+            # This is no error: a device may be faulty, or only different shards may differ.
+            self._has_named_large = True
+            self._note(
+                f"{key.partition(' #')[0]} differs between the ranks, and is larger than "
+                f"{MAX_SMALL_BYTES >> 20} MiB. In this job, a rank that is replaced would get that "
+                "of a replica. Make it equal on all replicas, or smaller"
+            )
 
     def compare_tensors(self, *, has_ddp: bool) -> None:
         """Compare the tensors of all replicas, and make them shards if they differ. Collective.
@@ -787,23 +848,30 @@ class Protected:
         if self.placement.sharding_id or registry is None or live is None or group is None:
             return
         if self.keeps_copy:
+            if names := registry.of_some.intersection(map(object_of, registry.parameters)):
+                raise _unshardable(min(names))
             return
         if live.step and self.verify_every:
             return  # a difference is then a fault of the hardware, which the verifier finds
         unused, self._unused = self._unused, None
-        is_first |= live.step == 0
+        is_first, is_start = is_first or live.step == 0, self.has_step(0)
         line = rank_shards.find_difference(
-            registry, group, unused, is_first=is_first, has_ddp=has_ddp
+            registry, group, unused, is_first=is_first, is_start=is_start, has_ddp=has_ddp
         )
-        if not line:
-            return
-        size, step, self._unused = self._world_size, live.step, unused
+        if line:
+            self._become_shards(line, unused)
+
+    def _become_shards(self, line: str, unused: rank_shards.UnusedStates | None) -> None:
+        """Make the state of each rank a shard, and say so with this line. Collective."""
+        assert self._live is not None
+        size, step, group = self._world_size, self._live.step, self._peers()
+        self._unused = unused or self._unused
         placement = msgspec.structs.replace(
             self.placement,
             sharding_id=size,
             shard=self._rank,
             num_shards=size,
-            was_resized=unused is not None,
+            was_resized=self._unused is not None,
         )
         if (checkpoints := self._memory_checkpoints) is not None:
             checkpoints.erase_unsharded()  # they would give all ranks the state of one
@@ -821,17 +889,23 @@ class Protected:
         return self._live is not None and self._live.step == step and self._live.is_intact()
 
     def _look_again(self) -> None:
-        """Also protect parameters and buffers that were created after `protect()`."""
+        """Also protect the buffers and the parameter groups that were created after `protect()`.
+
+        Raises:
+            ConfigError: the script has made a change that a restore could not repeat.
+        """
         assert self._registry is not None
         old = self._registry
-        fresh = ProtectedObjects(old.objects, sharded=old.is_sharded)
+        fresh = ProtectedObjects(
+            old.objects, sharded=old.is_sharded, of_some=old.of_some, before=old
+        )
+        if not self.is_returning:  # a script may merge its adapters after the training
+            fresh.check_same_parameters(old)
         if (
-            any(entry.has_new_groups() for entry in old.optimizers)
+            old.is_outdated()
             or fresh.parameters.keys() != old.parameters.keys()
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
-            for entry, before in zip(fresh.optimizers, old.optimizers, strict=True):
-                entry.first_params = before.first_params
             self._registry = fresh
             self._keep_names()
 
@@ -876,6 +950,7 @@ class Protected:
         )
         buffers = of_buffers(registry.read_buffers(), registry.always)
         tree[RANK], fields = of_rank
+        shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
         others |= of_fields(fields, set())
         parameters = registry.parameters
         if self.keeps_copy:
@@ -1446,6 +1521,13 @@ def _host_copies(tensors: Tensors, old: Tensors) -> Tensors:
             copy = torch.empty_like(tensor, device="cpu")
         copies[key] = copy.copy_(tensor.detach())
     return copies
+
+
+def _unshardable(name: str) -> ConfigError:
+    return ConfigError(
+        f"only some ranks have {name}, whose tensors could not be restored with diloco= or "
+        "--verify-every: keep and update it on all ranks"
+    )
 
 
 def _common_interval(intervals: Sequence[int]) -> int:

@@ -1,9 +1,10 @@
 """Keeps parameters and optimizer state that differ between the ranks of a job without a mesh.
 
 **If these tensors differ between the ranks, the state of each rank is a shard.** Examples are ZeRO,
-optimizers that keep the momentum of each parameter on one rank, and local SGD. The ranks find this
-out by comparing checksums, first at the start and before they commit the first step. From then on,
-each rank has its own part of the state; see parts.py. A new process learns this from the resume
+optimizers that keep the momentum of each parameter on one rank, local SGD, and a module that only
+rank 0 has. The same holds for the large values of other objects; see rank_state.py. The ranks find
+this out by comparing checksums, first at the start and before they commit the first step. From then
+on, each rank has its own part of the state; see parts.py. A new process learns this from the resume
 point.
 
 On the same number of ranks, each rank gets its old shard as a whole. On another number, each rank
@@ -14,7 +15,7 @@ ranks get it, and a rank drops it when the parameter has changed and this state 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -22,15 +23,23 @@ import msgspec
 from torch import Tensor
 
 from resilient.errors import ConfigError
+from resilient.state.buffers import PREFIX
 from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
 from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
 from resilient.state.gather import gather, gather_words
+from resilient.state.owners import object_of, without
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import reshard
 from resilient.state.reshard_plan import TensorLayout, whole
 from resilient.state.sharding import Layouts
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.state.transfer import Link
+
+_COPY_AFTER_DDP = (
+    "To avoid this, copy the model after DistributedDataParallel has made its weights equal, or "
+    "use one seed on all ranks"
+)
+_COPY_ON_ALL_RANKS = "To avoid this, keep and update this copy of the model on all ranks"
 
 
 class _TensorSummary(NamedTuple):
@@ -72,6 +81,7 @@ def find_difference(
     unused: UnusedStates | None,
     *,
     is_first: bool,
+    is_start: bool,
     has_ddp: bool,
 ) -> str:
     """Compare the tensors of all ranks. Return a line that names a difference, or "". Collective.
@@ -80,6 +90,7 @@ def find_difference(
         unused: drops its state if there is a difference.
         is_first: the ranks have not made a step together since the last comparison of all values.
             Otherwise, samples are compared.
+        is_start: the job has made no step yet.
         has_ddp: the script has a DDP module. So it has left parameters out on purpose.
 
     Raises:
@@ -102,13 +113,41 @@ def find_difference(
             )
     partial = (key for key, its in survey.items() if len(its) < group.size())
     name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey)
-    line = f"{name} differs between the ranks, so the state of each rank is a shard"
-    return f"{line}. On another number of ranks, {limit}" if limit else line
+    sentences = [shard_line(name, registry.of_some)]
+    if is_start and _is_copy(name, registry, survey, trained):
+        sentences.append(_COPY_AFTER_DDP if name in conflicts else _COPY_ON_ALL_RANKS)
+    if limit:
+        sentences.append(f"On another number of ranks, {limit}")
+    return ". ".join(sentences)
+
+
+def _is_copy(name: str, registry: ProtectedObjects, survey: _Survey, trained: set[int]) -> bool:
+    """Return whether an untrained parameter has the bits of a trained one on some rank.
+
+    Args:
+        trained: the ids of the parameters that an optimizer has.
+    """
+    keys = [key for key, param in registry.parameters.items() if id(param) in trained]
+    of_model = {pair for key in keys for pair in survey[key].items()}
+    is_untrained = name in registry.parameters and name not in keys
+    return is_untrained and not of_model.isdisjoint(survey[name].items())
+
+
+def shard_line(key: str, of_some: Collection[str]) -> str:
+    """Return the line which says that this tensor or value makes the state of each rank a shard."""
+    name = object_of(key.removeprefix(PREFIX))
+    cause = f"{key.partition(' #')[0]} differs between the ranks"  # see `ModuleBuffers`
+    return (
+        f"{f'only some ranks have {name}' if name in of_some else cause}, so the state of each "
+        "rank is a shard, and a killed rank makes the job repeat the steps since its newest memory "
+        "checkpoint"
+    )
 
 
 def spread(
     registry: ProtectedObjects,
     parts: Mapping[int, StateSnapshot],
+    num_old: int,
     group: Any,
     link: Link,
     nodes: Sequence[int],
@@ -119,6 +158,7 @@ def spread(
     Args:
         registry: its objects have the shard with which this rank begins.
         parts: the old parts that this rank has, by their rank.
+        num_old: the old number of ranks.
 
     Raises:
         ConfigError: some state fits only the old number of ranks.
@@ -126,10 +166,10 @@ def spread(
     summaries, trees = {}, []
     states: Tensors = {}
     for rank, part in parts.items():
-        summaries[rank] = _summarize(registry, part.parameters | part.states, part.others)
+        of_all = without(part, registry.of_some).parameters
+        summaries[rank] = _summarize(registry, of_all | part.states, part.others)
         trees.append({entry.name: part.tree[entry.name][1] for entry in registry.optimizers})
     survey = _survey(summaries, group)
-    num_old = len(survey[next(iter(registry.parameters))])
     limit, is_fatal = _limit(registry, survey)
     message = f"the number of ranks has changed from {num_old} to {len(nodes)}, so {limit}"
     if is_fatal:
@@ -177,7 +217,8 @@ def _summarize_live(registry: ProtectedObjects, *, is_sample: bool) -> dict[str,
         entry.read()
         tensors |= entry.states
     others = registry.read_metadata()[1] if registry.own_formats else {}
-    return _summarize(registry, tensors, others, is_sample=is_sample)
+    extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
+    return _summarize(registry, tensors, others, is_sample=is_sample) | extra
 
 
 def _summarize(

@@ -19,8 +19,9 @@ ranks compare them from time to time, and after each fault. A value that has dif
 different from then on. One line names the values that could not be restored completely.
 
 Large fields are not in the record, because writing them at each step would take too long. They are
-a part of the snapshot, and must be equal on all ranks, like parameters. The buffers of modules are
-always in the snapshot. Those that differ between the ranks are in the record, too.
+a part of the snapshot, like parameters. If they differ between the ranks, the state of each rank is
+therefore a shard; see rank_shards.py. The buffers of modules are always in the snapshot. Those that
+differ between the ranks are in the record, too.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ from resilient.state.objects import (
     StateDict,
     fields_of,
 )
+from resilient.state.owners import object_of
 from resilient.state.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
 from resilient.state.values import Converter, dump, load
@@ -132,12 +134,14 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         differing: see `RankRecord`.
         late: the values that may have changed after the record of this rank. None: it is gone.
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
+        large: the values and buffers that are too large for a record.
     """
 
     checksums: dict[str, int] | None
     differing: frozenset[str]
     late: frozenset[str] | None = frozenset()
     buffers: dict[str, int] = {}
+    large: frozenset[str] = frozenset()
 
 
 class _Restored(NamedTuple):
@@ -183,6 +187,11 @@ def with_values_of(record: bytes, earlier: bytes) -> bytes:
     return _encoder.encode(replace(new, generators=old.generators, values=old.values))
 
 
+def without_generators(record: bytes) -> bytes:
+    """Return a record for a rank whose generators must get a new seed."""
+    return _encoder.encode(replace(record_of(record), generators=Generators()))
+
+
 class RankState:
     """Keeps the small state of this rank, for the life of the process.
 
@@ -192,6 +201,7 @@ class RankState:
         sender: sends the records of this generation to the next node. None: there is none.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
+        of_some: the names of the objects that only some ranks have or had; see owners.py.
 
     Args:
         page: keeps the records if this process dies. None: nothing keeps them.
@@ -208,12 +218,12 @@ class RankState:
         self.of_loaders: Values = {}
         self.sender: RecordSender | None = None
         self.borrowed: list[tuple[int, bytes]] = []
+        self.of_some: Collection[str] = ()
         self._page, self._note = page, note
         self._random = None if has_derived_random else RandomState()
         self._committed = RankRecord()  # the newest complete record
         self._within_step: list[RankRecord] = []  # the records since then
         self._differing: frozenset[str] = frozenset()
-        self._named: frozenset[str] = frozenset()  # large values that a line has named
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
         self._objects: dict[str, Fields] = {}
@@ -248,10 +258,12 @@ class RankState:
             is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
             return is_own or id(value) in ids or _storage_of(value) in storages
 
+        # A reference to another protected object is no state of the object that has it.
+        given = set(map(id, objects.values()))
         self._objects = {
             name: ModuleSettings(its)
             if isinstance(its, nn.Module)
-            else fields_of(name, its, is_foreign)
+            else fields_of(name, its, lambda value: id(value) in given or is_foreign(value))
             for name, its in objects.items()
         }
         for name, its in objects.items():
@@ -353,13 +365,11 @@ class RankState:
         """
         values, large = self._read()
         self._accept(step, self._record(values, True))
-        self._warn_of_large(large)
         return self._for_snapshot(self.by_step[step], large)
 
     def read(self) -> tuple[Node, Tensors]:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
         values, large = self._read()
-        self._warn_of_large(large)
         record = replace(self._record(values, True), num_sections=self.num_sections + 1)
         return self._for_snapshot(_encoder.encode(record), large)
 
@@ -462,30 +472,18 @@ class RankState:
             self.sender.close()
             self.sender = None
 
-    def compare(self, group: Any) -> None:
-        """Find out which values differ between the ranks. Collective."""
+    def compare(self, group: Any) -> list[str]:
+        """Find out which values differ between the ranks. Return the large ones. Collective."""
         values, large = self._read()
         checksums = {key: zlib.crc32(data) for key, data in _without_buffers(values).items()}
         for key, value in large.items():
             node = pack(value, key, lambda path, tensor: str(checksum(tensor)))
             checksums[key] = zlib.crc32(encode(node))
-        self._exchange(_Summary(checksums, self._differing) if checksums else None, group)
         modules = self._buffers().items()
         buffers = [f"{name}.{field}" for name, its in modules for field in its.large_fields()]
-        self._warn_of_large([*large, *buffers])
-
-    def _warn_of_large(self, large: Collection[str]) -> None:
-        if (
-            large
-            and self._rank == 0
-            and (names := self._differing.intersection(large) - self._named)
-        ):
-            self._named |= names
-            self._note(
-                f"these protected values differ between the ranks: {_listed(names)}. They are "
-                f"larger than {MAX_SMALL_BYTES >> 20} MiB, so a rank that is replaced would get "
-                "those of another rank. Make them equal on all ranks, or smaller"
-            )
+        own = _Summary(checksums, self._differing, large=frozenset([*large, *buffers]))
+        summaries = self._exchange(own if checksums or buffers else None, group)
+        return sorted(self._differing.intersection(key for its in summaries for key in its.large))
 
     def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
         """Return the summaries of all ranks, and add the values that differ to `_differing`.
@@ -496,7 +494,9 @@ class RankState:
         """
         empty, modules = _Summary({}, frozenset()), self._buffers().items()
         sums = {f"{name}.{key}": n for name, its in modules for key, n in its.checksums().items()}
-        own = replace(own or empty, buffers=sums) if sums else own
+        if sums:  # no other rank could give the buffers of a module that only some ranks have
+            alone = {key for key in sums if object_of(key.removeprefix(PREFIX)) in self.of_some}
+            own = replace(own or empty, buffers=sums, differing=self._differing | alone)
         found = [b"" if own is None else _encoder.encode(own)]
         if group is not None and dist.is_initialized():
             found = gather(found[0], group)
@@ -553,7 +553,7 @@ class RankState:
         saved = record_of(snapshot.tree[RANK][0]).values
         self._new = {k: v for k, v in _without_buffers(self._first).items() if k not in saved}
         owners = {key.partition(".")[0] for key in saved}
-        return [key for key in self._new if key.partition(".")[0] in owners]
+        return [key for key in self._new if key.partition(".")[0] in owners - {*self.of_some}]
 
     def _with_new_fields(self, record: RankRecord) -> RankRecord:
         start = record.epoch_start
@@ -565,19 +565,23 @@ class RankState:
         snapshot: StateSnapshot,
         data: bytes | None,
         generators_of: tuple[int, bytes | None] | None = None,
+        *,
+        is_shard: bool = False,
     ) -> None:
         """Give the generators and the objects their values at the step of the snapshot.
 
         Args:
             data: this rank's own record of this step. None: it is gone.
             generators_of: another rank and its record, whose generators this rank must share.
+            is_shard: the state has shards, so the large fields of the snapshot are meant for this
+                rank, whichever rank has made them.
         """
         step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.tree[RANK][0]))
         own = self._with_new_fields(record_of(data)) if data else None
         if data:  # the node from which it has come may be lost before `settle`
             self.borrowed.append((step, data))
         if own is None and step == 0:  # as in a run without faults
-            own = RankRecord(self._read_generators(), self._first, self._layout)
+            own = RankRecord(self._read_generators(), self._first, self._layout, rank=self._rank)
         self._restored = _Restored(step, own, reference)
         self._differing = reference.differing
         if own is not None:
@@ -588,7 +592,31 @@ class RankState:
             rank, data = generators_of
             generators = record_of(data).generators if data else Generators()
         self._restore_generators(generators, rank, step)
-        self._take(record, snapshot)
+        is_of_other = not is_shard and own is not None and own.rank != reference.rank
+        if own is not None and step:
+            self._name_the_lost(step, own, is_of_other)
+        # At step 0, the ranks do not know yet whether their large fields differ.
+        is_first = not step and not reference.num_sections
+        self._take(record, None if is_first and is_of_other else snapshot)
+
+    def _lacking_in(self, values: Values) -> Values:
+        """Return a mark for each field of the objects that only some ranks have, and of which these
+        values have nothing. Such an object begins again."""
+        lacking = set(self.of_some).difference(map(object_of, values))
+        return {key: b"" for key in self._first if object_of(key) in lacking}
+
+    def _name_the_lost(self, step: int, own: RankRecord, is_of_other: bool) -> None:
+        """Name the values that a rank cannot get back, although it has a record.
+
+        Args:
+            is_of_other: the large fields come from another rank.
+        """
+        large = [key for key in self._differing if is_of_other and own.values.get(key) == b""]
+        if lost := [*self._lacking_in(own.values), *large]:
+            self._note(
+                f"rank {self._rank}: nobody holds its own {_listed(lost)} at step {step}. These "
+                "values begin again, or are those of another rank"
+            )
 
     def settle(self, group: Any) -> bytes:
         """Compare the restored values, and name those that do not continue as they would have
@@ -637,6 +665,10 @@ class RankState:
         )
 
     def _take(self, record: RankRecord, snapshot: StateSnapshot | None = None) -> None:
+        if lacking := self._lacking_in(record.values):
+            start = record.epoch_start
+            start = start and replace(start, values=start.values | lacking)
+            record = replace(record, values=record.values | lacking, epoch_start=start)
         self._write(record.values, snapshot)
         self.epoch_start, self._within_step = record.epoch_start, []
         self.of_loaders = record.of_loaders
@@ -665,11 +697,11 @@ class RankState:
         """Name the values that do not continue as they would have without the fault."""
         gone = [rank for rank, its in enumerate(summaries) if its.late is None]
         differing = [key for key in self._differing if not key.startswith(PREFIX)]
-        if is_resized and differing:
+        if is_resized and (of_all := [k for k in differing if object_of(k) not in self.of_some]):
             self._note(
                 "the number of ranks has changed, and these values differ between the ranks: "
-                f"{_listed(differing)}. Each remaining rank continues with its own values, "
-                "and a new rank begins again. So a sum over all ranks may be wrong"
+                f"{_listed(of_all)}. Each rank continues with the values of one old rank, "
+                "and a further rank begins again. So a sum over all ranks may be wrong"
             )
         elif gone and not is_resized:
             self._name_the_gone(step, gone, differing)

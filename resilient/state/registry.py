@@ -8,7 +8,10 @@ objects may differ between the ranks, so `RankState` reads them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain, repeat
+from operator import is_not, methodcaller
 from typing import Any, NamedTuple
 
 import torch
@@ -21,7 +24,8 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, pack, unpack
 from resilient.state.fills import allocate, take_over
 from resilient.state.objects import Replicated
-from resilient.state.optimizers import OptimizerEntry, has_resized_group, names_of
+from resilient.state.optimizers import OptimizerEntry, names_of, was_regrouped
+from resilient.state.owners import object_of
 from resilient.state.snapshot import (
     NAMES,
     PLACEMENT_KEY,
@@ -64,11 +68,25 @@ class ProtectedObjects:
         aliases: for each further name of a tied parameter, its name in `parameters`.
         own_formats: the names of the optimizers that are read with `state_dict()`.
         of_rank: the objects that may differ between the ranks, by name.
+        of_some: the names of the objects that only some ranks have, now or in the state to be
+            restored; see owners.py. A part may have or lack them.
+
+    Args:
+        sharded: DTensors are allowed.
+        before: the same objects earlier in this call of the train function.
     """
 
-    def __init__(self, objects: Mapping[str, Any], *, sharded: bool = False) -> None:
-        """Sort the objects by kind. DTensors are allowed only if `sharded` is set."""
-        self.objects = dict(objects)
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        *,
+        sharded: bool = False,
+        of_some: Iterable[str] = (),
+        before: ProtectedObjects | None = None,
+    ) -> None:
+        self.of_some = set(of_some)
+        # A tensor gets its first name, which must be the same on all ranks.
+        self.objects = dict(sorted(objects.items(), key=lambda item: item[0] in self.of_some))
         self.is_sharded = sharded
         self.parameters: Tensors = {}
         self.aliases: dict[str, str] = {}
@@ -79,18 +97,22 @@ class ProtectedObjects:
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._buffers: list[_Buffer] = []
+        self._buffer_dicts: list[Any] = []  # of all submodules
         self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
         self._others: list[tuple[str, Any]] = []
         self._claimed: set[int] = set()
         self._hooked: list[Optimizer] = []
+        self._entries: dict[str, OptimizerEntry] = {}  # also of those with their own format
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
         for name, value in self.objects.items():
             if not isinstance(value, nn.Module):
-                self._add_other(name, value)
+                self._add_other(name, value, before)
         # An optimizer restores the parameters that it trains.
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
+        self._num_buffers = self._count_buffers()
+        self._check_groups()
         self._name_trained()
 
     def _name_trained(self) -> None:
@@ -104,8 +126,19 @@ class ProtectedObjects:
         return self._hooked
 
     @property
-    def has_extra_state(self) -> bool:
-        return bool(self._extra)
+    def extra_states(self) -> list[str]:
+        """The key in a tree of each module with `get_extra_state()`."""
+        return [f"{name}.{path}._extra_state" for name, path, _ in self._extra]
+
+    def is_outdated(self) -> bool:
+        """Return whether an optimizer has other groups now, or a module has got a buffer."""
+        has_new_groups = any(entry.has_new_groups() for entry in self._entries.values())
+        return has_new_groups or self._count_buffers() != self._num_buffers
+
+    def _count_buffers(self) -> int:
+        """Count the buffers that are not None, without a loop in Python: this runs in each step."""
+        buffers = chain.from_iterable(map(methodcaller("values"), filter(None, self._buffer_dicts)))
+        return sum(map(is_not, buffers, repeat(None)))
 
     # ------------------------------------------------------------ registering
 
@@ -118,7 +151,8 @@ class ProtectedObjects:
         for path, param in sharded_parameters(module):
             key = f"{name}.{path}"
             if id(param) in self._claimed:
-                self.aliases[key] = self._names[id(param)]
+                if self.is_sharded or name not in self.of_some:  # see `param_names`
+                    self.aliases[key] = self._names[id(param)]
                 continue
             self._check(param, key)
             self._claimed.add(id(param))
@@ -134,6 +168,7 @@ class ProtectedObjects:
 
     def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
         is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
+        self._buffer_dicts.append(module_buffers(owner))
         for attribute, buffer in module_buffers(owner).items():
             if buffer is None or id(buffer) in self._claimed:
                 continue
@@ -144,11 +179,16 @@ class ProtectedObjects:
             if is_norm:
                 self.always.add(key)
 
-    def _add_other(self, name: str, value: Any) -> None:
+    def _add_other(self, name: str, value: Any, before: ProtectedObjects | None) -> None:
+        if name in self.of_some and isinstance(value, _REPLICATED) and not self.is_sharded:
+            raise ConfigError(
+                f"only some ranks protect {name}, but a {type(value).__name__} is the same on all "
+                "ranks: create and protect it on every rank"
+            )
         if isinstance(value, torch.amp.GradScaler):
             self.scalers.append(value)
         if isinstance(value, Optimizer):
-            self._add_optimizer(name, value)
+            self._add_optimizer(name, value, before)
             return
         if hasattr(value, "param_groups") and callable(getattr(value, "step", None)):
             raise ConfigError(
@@ -166,7 +206,9 @@ class ProtectedObjects:
         else:
             self.of_rank[name] = value
 
-    def _add_optimizer(self, name: str, optimizer: Optimizer) -> None:
+    def _add_optimizer(
+        self, name: str, optimizer: Optimizer, before: ProtectedObjects | None
+    ) -> None:
         kind = type(optimizer).__name__
         if not getattr(
             type(optimizer).step, "hooked", False
@@ -190,7 +232,11 @@ class ProtectedObjects:
             type(optimizer).state_dict is not Optimizer.state_dict
             or type(optimizer).load_state_dict is not Optimizer.load_state_dict
         )
-        for index, param in enumerate(entry.params):
+        self._entries[name] = entry
+        if before is not None:
+            entry.first_groups = before._entries[name].first_groups
+        # A new process has the parameters of the first groups, whatever the script does later.
+        for index, param in enumerate(p for its in entry.first_groups for p in its["params"]):
             key = f"{name}.param.{index}"
             self._check(param, key)
             if id(param) not in self._claimed:
@@ -202,6 +248,40 @@ class ProtectedObjects:
             self.own_formats.append(name)
         else:
             self.optimizers.append(entry)
+
+    def _check_groups(self) -> None:
+        """Raise ConfigError if `fit_groups` could not give a new optimizer its current groups."""
+        for name, entry in self._entries.items():
+            for param in entry.params:
+                if id(param) not in self._names:
+                    raise ConfigError(
+                        f"{name} has got a parameter of shape {tuple(param.shape)} that no "
+                        "protected module has, so a fault would lose it: create it in a module "
+                        "before job.protect(), and protect this module"
+                    )
+            has_inner = entry.keeper is not entry.optimizer
+            is_fixed = name in self.own_formats
+            if (entry.is_regrouped() and (is_fixed or has_inner)) or (
+                is_fixed and len(entry.optimizer.param_groups) != len(entry.first_groups)
+            ):
+                raise ConfigError(
+                    f"the parameter groups of {name} have changed, which a recovery cannot repeat "
+                    f"for a {type(entry.optimizer).__name__}: give it all parameters before "
+                    "job.protect(), and freeze them with requires_grad_(False)"
+                )
+
+    def check_same_parameters(self, before: ProtectedObjects) -> None:
+        """Raise ConfigError if a new process would lack a parameter, or have another one."""
+        old, new = (
+            {(key, its.dtype, its.shape) for key, its in registry.parameters.items()}
+            for registry in (before, self)
+        )
+        if changed := sorted(key for key, _, _ in old ^ new):
+            raise ConfigError(
+                f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
+                "cannot repeat: build the whole model before job.protect(), and freeze the parts "
+                "that train later"
+            )
 
     def _check(self, tensor: Tensor, key: str) -> None:
         check_tensor(tensor, key)
@@ -282,11 +362,12 @@ class ProtectedObjects:
         """Return the keys of each module's `state_dict()`, and the names of these tensors here.
 
         The keys are those of the module without wrappers (DistributedDataParallel, torch.compile),
-        since the wrappers are not there for inference.
+        since the wrappers are not there for inference. A single parameter has the key "".
         """
         tensors = {**self.parameters, **self.read_buffers()}
         names = {id(tensor): name for name, tensor in tensors.items()}
-        return {
+        single = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
+        return single | {
             name: dict(_state_dict_names("", value, names))
             for name, value in self.objects.items()
             if isinstance(value, nn.Module)
@@ -326,7 +407,8 @@ class ProtectedObjects:
         """Give a part of a checkpoint the objects that the script protects now, as far as this
         loses no weights and no optimizer. Return the changes in words."""
         tree, (own, copies) = part.tree, self.read_metadata()
-        new = own.keys() - tree.keys() - {*self.own_formats}
+        # Another rank may get this part; see `with_first_values`.
+        new = self._of_all(own.keys() - tree.keys() - {*self.own_formats})
         tree |= {name: own[name] for name in new}
         part.others |= {k: its for k, its in copies.items() if k.partition(".")[0] in new}
         for entry in () if self.is_sharded else self.optimizers:
@@ -335,7 +417,7 @@ class ProtectedObjects:
                 part.states |= entry.states
                 new.add(entry.name)
         with_state = {key.partition(".")[0] for key in part.states}
-        gone = tree.keys() - own.keys() - self.objects.keys() - with_state
+        gone = self._of_all(tree.keys() - own.keys() - self.objects.keys() - with_state)
         gone -= {RANK, NAMES, PLACEMENT_KEY}
         for name in gone:
             del tree[name]
@@ -343,18 +425,28 @@ class ProtectedObjects:
             del part.others[key]
         modules = {name for name, its in self.objects.items() if isinstance(its, nn.Module)}
         for key, param in () if self.is_sharded else self.parameters.items():
-            if (name := key.partition(".")[0]) in modules - tree[NAMES].keys():
+            if (name := key.partition(".")[0]) in modules - tree[NAMES].keys() - self.of_some:
                 part.parameters[key] = param.detach()
                 new.add(name)
         changes = [f"{name} is new" for name in sorted(new)]
         return changes + [f"{name} is not protected any more" for name in sorted(gone)]
 
+    def _of_all(self, keys: Iterable[str]) -> set[str]:
+        """Return the keys that belong to objects of all ranks."""
+        return {key for key in keys if object_of(key) not in self.of_some}
+
+    def with_first_values(self, snapshot: StateSnapshot) -> StateSnapshot:
+        """Return the snapshot with the current parameters of the modules that only some ranks have,
+        if it lacks these modules."""
+        lacking = self.of_some.difference(map(object_of, snapshot.parameters))
+        first = {k: its.detach() for k, its in self.parameters.items() if object_of(k) in lacking}
+        return replace(snapshot, parameters=snapshot.parameters | first)
+
     def check_names(self, tree: Mapping[str, Node]) -> None:
         """Raise ConfigError if the tree of a snapshot belongs to other objects than these."""
-        names = tree.keys() - {RANK}
+        names = self._of_all(tree.keys() - {RANK})
         mine = {name for name, _ in self._others} | {entry.name for entry in self.optimizers}
-        mine |= {f"{name}.{path}._extra_state" for name, path, _ in self._extra}
-        mine |= self.of_rank.keys()
+        mine = self._of_all([*mine, *self.extra_states, *self.of_rank])
         if names != mine:
             raise ConfigError(
                 f"job.protect() was given {', '.join(sorted(mine)) or 'nothing'} beside modules, "
@@ -377,8 +469,10 @@ class ProtectedObjects:
                 if index >= len(groups):
                     add = groups.append if is_plain else entry.optimizer.add_param_group
                     add({"params": saved})
-                elif is_plain and has_resized_group(tree[entry.name]):
+                elif is_plain and was_regrouped(tree[entry.name]):
                     groups[index]["params"][:] = saved
+            if is_plain and was_regrouped(tree[entry.name]):
+                del groups[len(names_of(tree[entry.name])) :]
             entry.look_again()
         self._name_trained()
 
@@ -406,7 +500,7 @@ class ProtectedObjects:
         Parameters and buffers are written in place. Optimizer state gets new memory, which
         `restore` passes to the optimizer.
         """
-        if section == "parameters":
+        if section == "parameters" and object_of(key) in self.objects:  # else see `of_some`
             return allocate(self.check_parameter(key, dtype, shape)).detach()
         if section == "buffers":
             mine = local_tensor(self.read_buffers().get(key))
@@ -435,7 +529,8 @@ class ProtectedObjects:
             for key, slot in slots.items():
                 _write_buffer(slot, snapshot.buffers[key])
         for name, path, owner in self._extra:
-            owner.set_extra_state(self._unpack(snapshot, f"{name}.{path}._extra_state"))
+            if (label := f"{name}.{path}._extra_state") in snapshot.tree:  # see `of_some`
+                owner.set_extra_state(self._unpack(snapshot, label))
         for entry in self.optimizers:
             node = snapshot.tree[entry.name]
             entry.write_groups(node)

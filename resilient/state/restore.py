@@ -29,11 +29,19 @@ from resilient.state import rank_shards, shard_checks
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.optimizers import OTHER_ORDER
+from resilient.state.owners import Owners, heirs_of, large_values_of, without
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh, Placement, placement_of, sharding_id_of
-from resilient.state.rank_state import RankState, num_sections_in, record_of
+from resilient.state.rank_state import RankState, num_sections_in, record_of, without_generators
 from resilient.state.registry import ProtectedObjects
 from resilient.state.reshard import assemble
-from resilient.state.routes import Offer, choose_offers, inherit, rounds_in_groups, rounds_of
+from resilient.state.routes import (
+    Offer,
+    Route,
+    choose_offers,
+    inherit,
+    rounds_in_groups,
+    rounds_of,
+)
 from resilient.state.sharding import exchange, shards_in
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
 from resilient.state.transfer import Link, Memory, copy_parts, new_memory
@@ -114,9 +122,10 @@ class Restoration:
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         was_alone: the state comes from a single rank, after `describe`.
+        old_owners: the `Placement.owners` of the old state, after `load`.
 
     Args:
-        place: a placement with only the new mesh and the new generation.
+        place: a placement with only the new mesh, the new generation and the owners.
         has_tables: the mesh may cut the tensors, or put them on different stages.
         old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
         group: the process group of all ranks, or None if there is only one rank.
@@ -153,7 +162,10 @@ class Restoration:
         elif old_id:
             sharding_id, self.shards = world_size, list(range(world_size))
         shard = self.shards[rank], max(self.shards) + 1
-        self.placement = Placement(mesh, tables, sharding_id, *shard, place.generation)
+        self.placement = Placement(
+            mesh, tables, sharding_id, *shard, place.generation, owners=place.owners
+        )
+        self.old_owners: Owners = {}
         self.options: list[RankOptions] = []
         self.was_alone = self.reads_memory = False
         self._reports: list[_Report] = []
@@ -170,6 +182,11 @@ class Restoration:
     @property
     def _is_new_mesh(self) -> bool:
         return bool(self.placement.tables) and self._old_id != self.placement.sharding_id
+
+    @property
+    def heirs(self) -> dict[int, int]:
+        """The result of `heirs_of`, after `load`. It applies only on another number of ranks."""
+        return heirs_of(self.old_owners, self.placement.owners)
 
     def shards_to_read(self, num_shards: int) -> set[int]:
         """Return the shards of a checkpoint on disk that this rank must read. Not a collective.
@@ -232,8 +249,13 @@ class Restoration:
         self._copy(parts, firsts, self.shards, registry.memory_for)
         shard_checks.check_restored(registry, self.placement, StateSnapshot(0), self._group)
 
-    def load(self, step: int, holdings: Holdings, note: Callable[[str], None]) -> StateSnapshot:
+    def load(
+        self, step: int, holdings: Holdings, note: Callable[[str], None], *, is_start: bool
+    ) -> StateSnapshot:
         """Give this rank its part of the old state, load it into the objects, and return it.
+
+        Args:
+            is_start: the state is that of an earlier start, which may have had fewer objects.
 
         Raises:
             CheckpointMissing: no rank has some shard any more.
@@ -258,12 +280,70 @@ class Restoration:
             for rank, offer in by_rank.items()
         }
         if self._is_new_mesh or (self.placement.tables and len(versions) > 1):
-            source = versions[min(versions)]
-            ranks = self._group, self._link, self._nodes
-            part = assemble(self._registry, parts, source, *ranks, holdings.give_up)
+            part = self._assemble(parts, versions[min(versions)], holdings.give_up)
         else:
             part = self._get_whole(parts, chosen, holdings.give_up_own)
+            self._take_owners(placement_of(part.tree).owners)
+        part = without(part, self._registry.of_some - self._registry.objects.keys())
+        if is_start or not step:
+            part = self._registry.with_first_values(part)
         return self._load(part, parts, note)
+
+    def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
+        """Return in words which objects of some ranks are new or gone, given the result of `load`.
+        This rank knows only of its own new objects."""
+        registry, old, new = self._registry, self.old_owners.keys(), self.placement.owners.keys()
+        fresh = (new & registry.of_rank.keys()) - old - snapshot.tree.keys()
+        gone = old - new - registry.objects.keys()
+        changes = [f"{name} is new" for name in sorted(fresh)]
+        return changes + [f"{name} is not protected any more" for name in sorted(gone)]
+
+    def _take_owners(self, old: Owners) -> None:
+        self.old_owners = old
+        self._registry.of_some.update(old)
+        if len(self.shards) == 1:  # the job may grow again
+            owners: Owners = {name: (0,) for name in old if name in self._registry.objects}
+            self.placement = msgspec.structs.replace(self.placement, owners=owners)
+
+    def _share_owners(self, parts: Mapping[int, StateSnapshot]) -> None:
+        """Learn the old owners before any part has moved. Collective."""
+        found = [encode(placement_of(its.tree).owners) for its in parts.values()][:1]
+        if self._has_peers:
+            (found,) = gather_distinct([b"".join(found)], self._group)
+        self._take_owners(msgspec.msgpack.decode(next(filter(None, found)), type=Owners))
+
+    def _assemble(
+        self, parts: dict[int, StateSnapshot], source: int, give_up: Callable[[], None]
+    ) -> StateSnapshot:
+        """Return the part of this rank on a new mesh; see `assemble`.
+
+        The tables list the modules of the owners, but not their large values. These move whole.
+        """
+        self._share_owners(parts)
+        registry, rank = self._registry, self._rank
+        names = registry.of_some  # on a mesh, no module is among them
+        large = {
+            record_of(its.tree[RANK][0]).rank: large_values_of(its, names) for its in parts.values()
+        }
+        for shard in parts:
+            parts[shard] = without(parts[shard], names)
+        part = assemble(registry, parts, source, self._group, self._link, self._nodes, give_up)
+        if not self.old_owners:
+            return part
+        holders: dict[int, list[int]] = {}
+        own = encode([old for old, its in large.items() if its.tree])
+        for holder, data in enumerate(gather(own, self._group)):
+            for old in decode(data):
+                holders.setdefault(old, []).append(holder)
+        heirs = self.heirs
+        for old, ranks in sorted(holders.items()):
+            if lacking := sorted({its for its in heirs if heirs[its] == old}.difference(ranks)):
+                large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
+        self._link.confirm()
+        if (mine := large.get(heirs.get(rank, -1))) is not None:
+            part.tree[RANK] = [part.tree[RANK][0], part.tree[RANK][1] | mine.tree]
+            part.others |= mine.others
+        return part
 
     def _get_whole(
         self,
@@ -274,7 +354,11 @@ class Restoration:
         """Return the old part with which this rank continues, if nothing has to be cut."""
         wanted, memory_for = self.shards, self._registry.memory_for
         if not self.placement.tables:
-            wanted = inherit([its.shard for its in self._reports], len(chosen))
+            heirs = {}
+            if self._old_id and len(chosen) != len(self.shards):
+                self._share_owners(parts)
+                heirs = self.heirs
+            wanted = inherit([its.shard for its in self._reports], len(chosen), heirs)
         offer = chosen[wanted[self._rank]].get(self._rank)
         # If this rank sends its own part, the new parameters may still have the same memory.
         sends_own = any(chosen[shard][self._rank].is_own for shard in parts)
@@ -370,7 +454,8 @@ class Restoration:
         elif self._old_id:
             is_resized = old.num_shards != len(self.shards)
             if is_resized:
-                rank_shards.spread(registry, parts, self._group, self._link, self._nodes, note)
+                ranks = self._group, self._link, self._nodes
+                rank_shards.spread(registry, parts, old.num_shards, *ranks, note)
             was_resized = old.was_resized or is_resized
             self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
         return snapshot
@@ -381,9 +466,9 @@ class Restoration:
         """Restore the small state of this rank.
 
         A rank continues with the newest record that was made for its place on this mesh, whoever
-        has it. On another mesh, it continues with its own record. All ranks of a tensor-parallel
-        group then get the random number generators of its first rank, because they must draw the
-        same numbers for the values that they compute together.
+        has it. On another mesh, it continues with its own record, except for the `heirs`. All ranks
+        of a tensor-parallel group then get the random number generators of its first rank, because
+        they must draw the same numbers for the values that they compute together.
 
         Args:
             snapshot: the result of `load`.
@@ -395,22 +480,45 @@ class Restoration:
         others = [data for data in others if record_of(data).num_sections <= num_sections]
         found = [*self._records, *([own] if own else []), *others]
         if self._has_peers:
-            found += self._exchange_records(_newest_by_rank(found, mesh))
-        data = _newest_by_rank(found, mesh).get(rank)
-        data = data or (own if own and record_of(own).layout != mesh else None)
+            found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
+        data = _newest_by_rank(found, mesh).get(rank) or self._of_other_mesh(found, own)
         generators_of = None
         if mesh[2] > 1 and record_of(snapshot.tree[RANK][0]).layout != mesh:
             first = rank - rank % mesh[2]
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
-        state.restore(snapshot, data, generators_of)
+        state.restore(snapshot, data, generators_of, is_shard=bool(self._old_id))
 
-    def _exchange_records(self, by_rank: dict[int, bytes]) -> list[bytes]:
-        """Send the records that are newer than those of their ranks. Return those of all senders.
+    def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
+        """Return the newest record from another mesh for each old rank that has an heir."""
+        wanted, mesh = set(self.heirs.values()), self.placement.mesh
+        found = sorted(
+            ((record_of(data), data) for data in records), key=lambda its: its[0].version
+        )
+        return {its.rank: data for its, data in found if its.layout != mesh and its.rank in wanted}
+
+    def _of_other_mesh(self, records: list[bytes], own: bytes | None) -> bytes | None:
+        """Return the record from another mesh with which this rank continues, or None.
+
+        Two ranks must not continue with the same random numbers.
+        """
+        heirs, inherited = self.heirs, self._inherited(records)
+        if data := inherited.get(old := heirs.get(self._rank, -1)):
+            is_first = self._rank == min(rank for rank in heirs if heirs[rank] == old)
+            return data if is_first else without_generators(data)
+        if not own or record_of(own).layout == self.placement.mesh:
+            return None
+        return None if record_of(own).rank in inherited else own
+
+    def _exchange_records(
+        self, by_rank: dict[int, bytes], inherited: dict[int, bytes]
+    ) -> list[bytes]:
+        """Send the records that are newer than those of their ranks, and those that have heirs.
+        Return those of all senders.
 
         Usually only the node after a lost one sends anything.
         """
-        newer = []
+        newer = list(inherited.values())
         for rank, data in sorted(by_rank.items()):
             report, record = self._reports[rank], record_of(data)
             has_own = report.place == (record.layout, rank)

@@ -63,7 +63,7 @@ def choose_offers(offers: Sequence[Iterable[Offer]]) -> dict[int, dict[int, Offe
     return chosen
 
 
-def inherit(had: Sequence[int], num_shards: int) -> list[int]:
+def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> list[int]:
     """Return the old shard with which each rank continues, if no tensor is cut.
 
     On as many ranks as shards, each rank gets the shard with its number. Otherwise a process keeps
@@ -71,9 +71,13 @@ def inherit(had: Sequence[int], num_shards: int) -> list[int]:
 
     Args:
         had: the shard that each process had, or -1.
+        heirs: the ranks that need a certain shard in any case; see owners.py.
     """
     if len(had) == num_shards:
         return list(range(num_shards))
+    heirs = {rank: shard for rank, shard in heirs.items() if shard < num_shards}
+    taken = set(heirs.values())
+    had = [heirs.get(rank, -1 if its in taken else its) for rank, its in enumerate(had)]
     free = iter(sorted(set(range(num_shards)).difference(had)))
     return [its if its >= 0 else next(free, rank % num_shards) for rank, its in enumerate(had)]
 

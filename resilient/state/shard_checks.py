@@ -57,7 +57,7 @@ def slots_of(registry: ProtectedObjects) -> Iterator[tuple[str, str, Tensor]]:
 
 def check_protectable(registry: ProtectedObjects) -> None:
     """Raise ConfigError if an object cannot be resharded."""
-    if registry.has_extra_state:
+    if registry.extra_states:
         raise ConfigError(
             "a module with get_extra_state() cannot be resharded: keep that state in buffers"
         )
@@ -91,8 +91,8 @@ def check_others(others: Mapping[str, Tensor]) -> None:
         if tensor.numel() > 1:
             raise ConfigError(
                 f"{key} is a tensor of shape {tuple(tensor.shape)} in an object that is not a "
-                "module: with parallel=, only the tensors of modules and optimizers can be "
-                "resharded, so keep it in a buffer or parameter of a module"
+                "module: with FSDP2 or parallel=, only the tensors of modules and optimizers can "
+                "be resharded, so keep it in a module, and pass this module itself to job.protect()"
             )
 
 

@@ -47,8 +47,8 @@ class Converter:
     The *path* of a value is its place, such as "stats.meters.loss".
 
     Attributes:
-        learns: the classes that `to_plain` meets may be created later, even if they belong to a
-            library or to a function. This is set while the objects are being protected.
+        learns: the classes that `to_plain` and `set_anchor` meet may be created later, even if they
+            belong to a library or to a function. This is set while the objects are being protected.
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
@@ -68,6 +68,8 @@ class Converter:
             if type(value) in ATOMS or depth > MAX_DEPTH or len(found) > 10 * MAX_COMPARED:
                 return
             found[path] = value
+            if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
+                self._name_of(type(value), path)
             if not self.is_foreign(value) and len(parts := parts_of(value)) <= MAX_COMPARED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
@@ -97,8 +99,8 @@ class Converter:
         kind = type(value)
         if isinstance(value, (nn.Module, Optimizer)):
             raise ConfigError(
-                f"{path} is a {kind.__name__} inside another object: pass it to job.protect() "
-                "under a name of its own"
+                f"{path} is a {kind.__name__} inside another object: create it before "
+                "job.protect(), and pass it to job.protect() under a name of its own"
             )
         if is_generator(value):
             return {_KIND: "generator", "value": _read_generator(value)}
@@ -218,6 +220,20 @@ def fill(there: Any, value: Any) -> Any:
     else:
         return value
     return there
+
+
+def content_of(plain: Any) -> Any:
+    """Return a result of `Converter.to_plain` without its tags, and so without any classes.
+
+    An object becomes a dict of its attributes, and a reference to another protected object None.
+    """
+    while isinstance(plain, dict) and _KIND in plain:
+        plain = plain.get("value")
+    if isinstance(plain, dict):
+        return {key: content_of(its) for key, its in plain.items()}
+    if isinstance(plain, (list, tuple, deque)):
+        return (tuple if isinstance(plain, tuple) else list)(map(content_of, plain))
+    return plain
 
 
 def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:

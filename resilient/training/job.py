@@ -259,11 +259,13 @@ class Job:
         plain objects, and any object with `state_dict()` and `load_state_dict()`. Each object needs
         a name, as in `job.protect(model=model, optimizer=optimizer, loader=loader)`. Call this
         method once, directly before the training loop. None is ignored, such as an unused scaler.
-        The modules and the optimizers inside a plain object are restored, too.
+        The modules, optimizers and schedulers inside a plain object are restored, too. An object
+        that only some ranks pass belongs to the numbers of these ranks.
 
-        At the beginning of a job, the call makes all replicas of the state equal. After a fault, it
-        gives all ranks the state from which the job continues. Each rank gets its own small state,
-        such as its running loss. The objects are changed in place.
+        At the beginning of a job with FSDP2 or `parallel=`, the call makes all replicas of the
+        modules equal. Otherwise only DDP does that, for the module that it wraps. After a fault,
+        the call gives all ranks the state from which the job continues. Each rank gets its own
+        small state, such as its running loss. The objects are changed in place.
 
         Raises:
             ConfigError: this is the second call, an object cannot be restored, or the names or

@@ -79,8 +79,8 @@ MUTANTS = {
     ),
     "tensor-parallel ranks keep different generators on a new mesh": Mutant(
         "resilient/state/restore.py",
-        old="state.restore(snapshot, data, generators_of)",
-        new="state.restore(snapshot, data)",
+        old="state.restore(snapshot, data, generators_of, ",
+        new="state.restore(snapshot, data, ",
         killer=SHARDED + "test_ranks_that_become_tensor_parallel_draw_the_same_numbers",
     ),
     "the next node keeps no records for the memory checkpoints": Mutant(

@@ -254,7 +254,7 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
         torch.manual_seed(5 + rank)
         if rank == victim:
             place = {"rank": rank, "world_size": 2, "group": dist.group.WORLD}
-            severed = patch.object(Restoration, "describe", side_effect=RuntimeError("severed"))
+            severed = patch.object(Protected, "_find_owners", side_effect=RuntimeError("severed"))
             with severed, pytest.raises(RuntimeError, match="severed"):
                 protected.protect(objects, resume_point=beginning, **place)
             assert protected.state_copies() == ()
@@ -327,7 +327,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     optimizer = torch.optim.AdamW(model.parameters())
     try:
         Protected().protect(
-            {"model": model, "optimizer": optimizer},
+            _build() | {"model": model, "optimizer": optimizer},
             resume_point=ResumePoint.in_memory(0, (0,)),
             rank=rank,
             world_size=world_size,

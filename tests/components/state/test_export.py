@@ -1,4 +1,4 @@
-"""`resilient export` writes what `load_state_dict()` of the trained module takes."""
+"""`resilient export` writes what `load_state_dict()` of a protected object takes."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy
 import pytest
 import torch
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from resilient import cli
+from resilient import State, cli
 from resilient.control.model import ResumeKind, ResumePoint
 from resilient.state.nested import with_nested
 from resilient.state.protect import Protected
+from tests.jobs.recovery.harness import flatten
 
 
 class Net(nn.Module):
@@ -89,6 +91,56 @@ def test_a_module_is_found_by_the_name_of_its_plain_object(tmp_path) -> None:
         assert_same(torch.load(out, weights_only=True), module.state_dict())
 
 
+class Shadows:
+    """An average that is no module."""
+
+    def __init__(self, size: int) -> None:
+        self.state = {"decay": 0.9, "shadows": [torch.randn(2), torch.randn(size)]}
+
+    def state_dict(self) -> dict:
+        return self.state
+
+    def load_state_dict(self, state: dict) -> None:
+        self.state = state
+
+
+@pytest.mark.parametrize("size", [3, 1 << 19], ids=["small", "large"])
+def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
+    directory, out = str(tmp_path / "checkpoints"), tmp_path / "object.pt"
+    values, scale = torch.randn(size), nn.Parameter(torch.ones(2))
+    plain = SimpleNamespace(net=nn.Linear(1, 1), mean=None)
+    objects = {
+        "ema": Shadows(size), "stats": State(mean=values, counts=numpy.ones(2), best=0.5),
+        "table": {"mean": values}, "mean": values, "plain": plain, "scale": scale, "losses": [1.0],
+        "optimizer": torch.optim.Adam([scale]),
+    }  # fmt: skip
+    state, start = Protected(checkpoint_directory=directory), ResumePoint(ResumeKind.INITIAL, 0)
+    state.protect(with_nested(objects, lambda its: its), resume_point=start, rank=0, world_size=1)
+    plain.mean, scale.grad = values + 1, torch.ones(2)
+    objects["optimizer"].step()
+    state.commit(1)
+    state.persist(1, directory)
+    for name, expected in {
+        "ema": objects["ema"].state_dict(),
+        "stats": {"mean": values, "counts": torch.ones(2).double(), "best": 0.5},
+        "table": {"mean": values},
+        "mean": values,
+        "plain": {"mean": values + 1, "net": plain.net.state_dict()},
+        "scale": scale.detach(),
+        "optimizer": objects["optimizer"].state_dict(),
+    }.items():
+        assert export(directory, out, "--object", name) == 0
+        found, wanted = flatten(torch.load(out, weights_only=True)), flatten(expected)
+        assert found.keys() == wanted.keys(), name
+        assert all(numpy.array_equal(found[key], wanted[key]) for key in wanted), name
+    assert export(directory, out, "--object=losses") == 2
+    assert "'losses' has no tensors" in capsys.readouterr().err
+    safetensors = pytest.importorskip("safetensors.torch")
+    out = tmp_path / "ema.safetensors"
+    assert export(directory, out, "--object=ema") == 0
+    assert list(safetensors.load_file(out)) == ["shadows.0", "shadows.1"]
+
+
 def test_safetensors(checkpoints, tmp_path) -> None:
     safetensors = pytest.importorskip("safetensors.torch")
     directory, net = checkpoints
@@ -102,9 +154,9 @@ def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
     out = tmp_path / "model.pt"
     (tmp_path / "empty").mkdir()
     for arguments, told in [
-        ((directory, out), "choose a module of"),
-        ((directory, out), "Its modules: average, model"),
-        ((directory, out, "--object=optimizer"), "there is no module 'optimizer'"),
+        ((directory, out), "choose an object of"),
+        ((directory, out), "Its objects: average, model, optimizer"),
+        ((directory, out, "--object=ema"), "there is no object 'ema'"),
         ((directory, tmp_path / "model.bin", "--object=model"), ".safetensors, .pt or .pth"),
         ((tmp_path / "empty", out), "no complete checkpoint"),
         ((directory, Path(__file__, "model.pt"), "--object=model"), "cannot be written"),

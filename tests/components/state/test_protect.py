@@ -7,6 +7,7 @@ import copy
 import itertools
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -34,6 +35,8 @@ from resilient.state.checkpoint_files import DiskRequest
 from resilient.state.committed import KnownWrites
 from resilient.state.encoding import decode, encode
 from resilient.state.memory_checkpoint import MemoryCheckpoints
+from resilient.state.nested import with_nested
+from resilient.state.objects import State
 from resilient.state.protect import Protected
 from resilient.state.registry import ProtectedObjects
 from tests.components.state.passes import Passes
@@ -691,9 +694,11 @@ def test_buffers_that_appear_later_or_are_replaced():
     for step in range(1, 5):
         run.model(torch.full((2, 2), float(step))).sum().backward()
         run.optimizer.step()
+        if step == 4:
+            run.model.register_buffer("late", torch.ones(1))
         protected.commit(step)
     expected = dict(run.model.named_buffers())
-    assert set(expected) == {"seen", "scale"}
+    assert set(expected) == {"seen", "scale", "late"}
     protected.state_copies()
     again = Run(protected, build, ResumePoint.in_memory(4, (0,)))
     assert_same(dict(again.model.named_buffers()), expected)
@@ -721,6 +726,76 @@ def test_a_group_added_while_training():
     for make in (build, lambda: build(True)):
         again = Run(protected, make, ResumePoint.in_memory(4, (0,)))
         assert_same(state_of(again.objects), expected)
+
+
+def two_layers(kind=torch.optim.SGD):
+    model = nn.ModuleDict({"a": nn.Linear(2, 2), "b": nn.Linear(2, 2)})
+    groups = [{"params": [model["a"].weight]}, {"params": [model["a"].bias], "lr": 0.2}]
+    return {"model": model, "optimizer": kind(groups, lr=0.1, momentum=0.9)}
+
+
+def exchange_a_parameter(run):
+    run.optimizer.param_groups[0]["params"][0] = run.model["b"].weight
+
+
+@pytest.mark.parametrize(
+    "change", [exchange_a_parameter, lambda run: run.optimizer.param_groups.pop(0)]
+)
+def test_groups_that_change_without_growing(change):
+    def trained(run):
+        names = {param: name for name, param in run.model.named_parameters()}
+        return [([*map(names.get, its["params"])], its["lr"]) for its in run.optimizer.param_groups]
+
+    run = Run(protected := Protected(), two_layers)
+    for step in range(1, 6):
+        if step == 4:
+            change(run)
+        run.model["b"](run.model["a"](torch.ones(1, 2))).sum().backward()
+        run.optimizer.step()
+        protected.commit(step)
+    protected.state_copies()
+    assert trained(Run(protected, two_layers, ResumePoint.in_memory(5, (0,)))) == trained(run)
+
+
+class OwnFormat(torch.optim.SGD):
+    def state_dict(self):
+        return super().state_dict()
+
+
+def train_a_stranger(run):
+    run.optimizer.add_param_group({"params": [nn.Parameter(torch.ones(3))]})
+
+
+def train_a_new_layer(run):
+    run.model["c"] = nn.Linear(2, 2)
+    run.optimizer.add_param_group({"params": run.model["c"].parameters()})
+
+
+@pytest.mark.parametrize(
+    ("kind", "change", "words"),
+    [
+        (torch.optim.SGD, train_a_stranger, "a parameter of shape (3,) that no protected module"),
+        (torch.optim.SGD, train_a_new_layer, "model.c.bias was added"),
+        (OwnFormat, exchange_a_parameter, "the parameter groups of optimizer have changed"),
+    ],
+)
+def test_a_change_that_cannot_come_back_is_refused_at_its_commit(kind, change, words):
+    run = Run(protected := Protected(), lambda: two_layers(kind))
+    for step in range(1, 4):
+        protected.commit(step)
+    change(run)
+    with pytest.raises(ConfigError) as caught:
+        protected.commit(4)
+    assert words in str(caught.value)
+
+
+def test_what_is_found_inside_a_plain_object():
+    objects = two_layers()
+    scheduler, deep = MultiStepLR(objects["optimizer"], [1]), nn.Linear(1, 1)
+    owner = SimpleNamespace(scheduler=scheduler, part=objects["model"]["a"])
+    owner.a = State(b=[[{(1, 2): SimpleNamespace(owner=owner, c=[deep])}]])
+    found = with_nested(objects | {"x": owner}, lambda its: its)
+    assert found == objects | {"x": owner, "x/scheduler": scheduler, "x/a/b/0/0/0/c/0": deep}
 
 
 def test_extra_state_and_own_format_of_an_optimizer():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import enum
 import random
 import select
@@ -166,6 +167,16 @@ def test_references_to_other_protected_objects_stay():
     assert torch.equal(model.weight, weight)
 
 
+def test_a_plain_object_may_contain_objects_of_libraries():
+    def make():
+        owner = Meter()
+        owner.options = argparse.Namespace(best=1.0)
+        return owner
+
+    _, new = restored(make, lambda old: setattr(old.options, "best", 0.5))
+    assert new.options.best == 0.5
+
+
 def test_only_changed_attributes_of_a_plain_object_are_kept():
     old, new = Reader(1), Reader(0)
     before = attached({"reader": old})
@@ -226,6 +237,13 @@ def test_what_cannot_be_restored_is_refused_at_once(value, words):
     with pytest.raises(ConfigError) as caught:
         attached({"x": value})
     assert words in str(caught.value)
+
+
+def test_a_tensor_that_changes_its_shape_is_refused_at_its_commit():
+    state = attached({"x": (tensor := torch.zeros(1))})
+    tensor.data = torch.zeros(2)
+    with pytest.raises(ConfigError, match="x has changed its shape"):
+        state.commit(1)
 
 
 @pytest.mark.parametrize("name", ["subprocess:Popen", "os:system", f"{__name__}:Path"])
@@ -357,24 +375,15 @@ def test_a_rank_that_is_behind_catches_up_with_equal_values(monkeypatch):
     assert "rank 1 was interrupted in step 1" in line and line.endswith(": stats.total")
 
 
-def test_large_values_that_differ_are_named_before_a_fault(monkeypatch):
-    ranks = Ranks(monkeypatch, 2)
-    for rank, stats in enumerate(ranks.stats):
-        stats.queue, stats.weights = torch.full((1 << 19,), rank), torch.ones(1 << 19)
-    ranks.together(RankState.compare)
-    ranks.together(RankState.compare)
-    (line,) = ranks.notes
-    assert "differ between the ranks: stats.queue." in line
-
-
-def test_a_value_that_differs_and_grows_large_is_named(monkeypatch):
-    ranks = Ranks(monkeypatch, 2)
-    ranks.step(1)
-    ranks.together(RankState.compare)
-    ranks.stats[0].total = torch.zeros(1 << 19)
-    ranks.step(2)
-    (line,) = ranks.notes
-    assert "differ between the ranks: stats.total." in line
+def test_a_large_value_that_is_lost_before_the_next_comparison_is_named(monkeypatch):
+    old, new = Ranks(monkeypatch, 2), Ranks(monkeypatch, 2)
+    old.step(1)
+    old.together(RankState.compare)
+    old.stats[1].total = torch.zeros(1 << 19)
+    snapshot = old.step(2)[0]
+    new.restore(snapshot, [state.by_step[2] for state in old.states])
+    (line,) = new.notes
+    assert line.startswith("rank 1: nobody holds its own stats.total at step 2")
 
 
 def test_a_rank_that_is_behind_gets_no_value_that_has_just_begun_to_differ(monkeypatch):
@@ -447,14 +456,17 @@ def test_a_record_has_the_buffers_that_may_differ_between_the_ranks(tmp_path):
         assert values == [5 * (rank + 1), 0, rank + 5]
 
 
-def note_of_large_buffers(rank: int) -> list[str]:
-    model, notes = nn.Module(), []
+def large_and_differing(rank: int) -> list[str]:
+    model, own = nn.Module(), torch.arange(1 << 19).roll(rank)
     model.register_buffer("mask", torch.ones(1 << 19))
-    model.register_buffer("queue", torch.arange(1 << 19).roll(rank))
-    attached({"model": model}, rank, notes=notes).compare(torch.distributed.group.WORLD)
-    return notes
+    model.register_buffer("queue", own)
+    stats = resilient.State(
+        rank=rank, own=own, equal=torch.ones(1 << 19), best=None if rank else own
+    )
+    found = attached({"model": model, "stats": stats}, rank).compare(torch.distributed.group.WORLD)
+    return [key.partition(" #")[0] for key in found]
 
 
-def test_large_buffers_that_differ_between_the_ranks_are_named(tmp_path):
-    (line,), of_rank_1 = run_ranks(tmp_path, 2, note_of_large_buffers)
-    assert "differ between the ranks: buffers of model.queue. They" in line and not of_rank_1
+def test_all_ranks_learn_which_large_values_differ(tmp_path):
+    expected = ["buffers of model.queue", "stats.best", "stats.own"]
+    assert run_ranks(tmp_path, 2, large_and_differing) == [expected] * 2

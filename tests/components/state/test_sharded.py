@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state import restore, shard_checks
-from resilient.state.export import read_module
+from resilient.state.export import read_object
 from resilient.state.protect import Protected
 from resilient.state.shard_checks import check_restored, difference_of
 from tests.components.worker.ranks import run_ranks
@@ -157,7 +157,7 @@ def test_optimizer_state_that_is_a_number_follows_its_parameter(
         for one, other in zip(mine, unbroken, strict=True):
             torch.testing.assert_close(one, other, rtol=0, atol=1e-6)
     if disk:  # FSDP2: each rank has written its part of each tensor
-        name, exported = read_module(tmp_path / "disk" / "step-00000006")
+        name, exported = read_object(tmp_path / "disk" / "step-00000006")
         assert name == "model" and list(exported) == list(net().state_dict())
         assert len(exported) == len(mine) and all(map(torch.equal, exported.values(), mine))
 
@@ -176,7 +176,7 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
 
 def test_an_export_has_the_buffers_of_rank_0(tmp_path: Path) -> None:
     run_ranks(tmp_path, 2, save_with_a_buffer_of_each_rank, str(tmp_path / "disk"))
-    _, exported = read_module(tmp_path / "disk" / "step-00000001")
+    _, exported = read_object(tmp_path / "disk" / "step-00000001")
     assert exported["owner"].item() == 0
 
 
@@ -463,7 +463,7 @@ def test_a_weight_that_stages_share_has_a_name_in_each(tmp_path: Path) -> None:
     assert torch.equal(first["first.weight"], plain.first.weight)
     assert torch.equal(last["last.weight"], plain.first.weight)
     assert torch.equal(last["last.bias"], plain.last.bias)
-    _, exported = read_module(tmp_path / "disk" / "step-00000006")
+    _, exported = read_object(tmp_path / "disk" / "step-00000006")
     assert exported.keys() == plain.state_dict().keys()
     for key, tensor in plain.state_dict().items():
         assert torch.equal(exported[key], tensor), key

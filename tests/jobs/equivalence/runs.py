@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from resilient.state.export import export
 from tests.jobs.equivalence.table import Row
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.harness import flatten
@@ -132,25 +133,40 @@ class Runs:
     def killed(self, row: Row, num_ranks: int, *options: str) -> Result:
         place = dict(item.split("=") for item in row.kill.split(","))
         if place.get("at") == "second-batch":
-            run = self.launch(row, num_ranks, *options, dies_in=(place["rank"], place["step"]))
+            run = self.launch(row, num_ranks, *options, fault=(place["rank"], place["step"]))
         else:
             run = self.launch(row, num_ranks, *options, f"--inject=kill:{row.kill}")
         _check(run, has_fault=True)
         return read_result(run.directory)
+
+    def stopped(self, row: Row, sizes: Sequence[int]) -> Result:
+        """Start the script on these numbers of ranks. Each start but the last makes 15 steps."""
+        saved = f"--checkpoint-dir={self._base}/saved"
+        for number, num_ranks in enumerate(sizes, 1):
+            (base := self._base / f"start-{number}").mkdir()
+            stop = [str(15 * number)] if number < len(sizes) else []
+            run = self.launch(row, num_ranks, saved, "--spares=0", fault=stop, base=base)
+            assert run.status == (os.EX_TEMPFAIL if stop else 0), run.stderr
+        return read_result(run.directory)
+
+    def exported(self, name: str) -> Any:
+        """Return an object in the last checkpoint of `stopped`."""
+        export(f"{self._base}/saved", f"{self._base}/exported.pt", name)
+        return torch.load(self._base / "exported.pt")
 
     def launch(
         self,
         row: Row,
         num_ranks: int,
         *options: str,
-        dies_in: Iterable[str] = (),
+        fault: Iterable[str] = (),
         base: Path | None = None,
     ) -> Run:
         """Run the converted script to its end. It writes to the directory of the run."""
         launcher = Launcher(self._warm, base or self._base)
         out = launcher.base / "run0"
         launch = ("--standalone", f"--nproc-per-node={num_ranks}", *options)
-        run = launcher(*launch, HERE / "converted.py", out, row.name, *dies_in)
+        run = launcher(*launch, HERE / "converted.py", out, row.name, *fault)
         try:
             run.wait(out)
         finally:

@@ -6,6 +6,7 @@ import contextlib
 import copy
 import functools
 import random
+from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
@@ -390,7 +391,7 @@ def backbone_that_thaws(job):
     return fit(job, model, optimizer=optimizer, before_epoch=thaw)
 
 
-@row("rank=0,step=17")
+@row("rank=0,step=17", is_stopped=True)
 def parameters_that_join_and_leave_a_group(job):
     model = DDP(net())
     optimizer = adam(model.module[-1])
@@ -441,9 +442,84 @@ def modules_in_a_plain_object(job):
     return fit_learner(job, is_sharded=False)
 
 
-@row("rank=1,step=17")
+@row("rank=1,step=17", is_stopped=True)
 def sharded_modules_in_a_plain_object(job):
     return fit_learner(job, is_sharded=True)
+
+
+class Best:
+    """Keeps the weights of some epoch. They have more than 1 MiB, unless `size` is small."""
+
+    def __init__(self, size: int) -> None:
+        self.size, self.weights = size, None
+
+    def state_dict(self):
+        return {"weights": self.weights}
+
+    def load_state_dict(self, state):
+        self.weights = state["weights"]
+
+
+def fit_with_owners(job, model, *, size, average=None):
+    """Only rank 0 has most objects, and only the last of three ranks has the counter."""
+    optimizer, loader = adam(model), job.loader(Points(), 4)
+    own, common = {}, {"sum": torch.zeros((), dtype=torch.float64)}
+    if job.rank == 0:
+        saver = SimpleNamespace(model=model, optimizer=optimizer, net=average, num_steps=0)
+        own = {"saver": saver, "best": Best(size), "history": []}
+    if job.rank == job.world_size - 1 and job.first_world_size == 3:
+        own["counter"] = torch.zeros(1)
+    job.protect(model=model, optimizer=optimizer, loader=loader, common=common, **own)
+    for epoch in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            weights = [whole(param.detach()) for param in model.parameters()]
+            own.get("counter", torch.zeros(1)).add_(1)
+            if job.rank == 0:
+                saver.num_steps += 1
+                common["sum"] += weights[0].sum()  # all ranks have it, but only rank 0 changes it
+                for mean, its in zip(
+                    average.parameters() if average else (), weights, strict=False
+                ):
+                    mean.lerp_(its, 1 / saver.num_steps)
+        if job.rank == 0:
+            own["history"].append(weights[0].sum())
+            if epoch == 0:
+                own["best"].weights = weights[-1].repeat(size)
+    assert own.get("counter", 24) == 24
+    if job.rank:
+        return {"model": model}
+    values = {"history": own["history"], "best": own["best"].weights, "steps": saver.num_steps}
+    return {"model": model, "average": average or 0, **values, **common}
+
+
+def whole(tensor):
+    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+@row("rank=0,step=17", also_on=3, is_quick=True, is_stopped=True)
+def small_objects_of_some_ranks(job):
+    return fit_with_owners(job, DDP(net()), size=1)
+
+
+@row("rank=0,step=17", is_stopped=True)
+def large_values_of_rank_0(job):
+    return fit_with_owners(job, DDP(net()), size=1 << 16)
+
+
+@row("rank=0,step=17", is_stopped=True)
+def average_of_rank_0(job):
+    model = DDP(net())
+    average = copy.deepcopy(model.module).requires_grad_(False)
+    return fit_with_owners(job, model, size=1, average=average)
+
+
+@row("rank=0,step=17", is_stopped=True)
+def fsdp_with_objects_of_rank_0(job):
+    model = net()
+    average = copy.deepcopy(model).requires_grad_(False)
+    return fit_with_owners(job, sharded(model), size=1 << 16, average=average)
 
 
 class Router(nn.Module):

@@ -27,6 +27,7 @@ class Row:
             dies between two batches of one step.
         also_on: a larger number of ranks on which the script runs, besides two.
         is_quick: whether `make test` runs the script on two ranks.
+        is_stopped: whether it is also stopped and started again, on two ranks and on one.
         needs: the modules that it imports, besides torch.
         differs_on_fewer: the reason why fewer ranks compute another model from the same samples.
         refusal: words of the line that ends the job in its first steps, because a recovery could
@@ -37,6 +38,7 @@ class Row:
     kill: str
     also_on: int | None = None
     is_quick: bool = False
+    is_stopped: bool = False
     needs: tuple[str, ...] = ()
     differs_on_fewer: str = ""
     refusal: str = ""

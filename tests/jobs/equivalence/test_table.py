@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from tests.jobs.equivalence.runs import (
     TOLERANCE,
@@ -84,6 +86,16 @@ def test_on_fewer_ranks(runs: Runs, row: Row, num_ranks: int) -> None:
     assert shrunk.rates == original.rates, "the learning rates differ"
     if not row.differs_on_fewer:
         assert_same_states(shrunk, original, TOLERANCE)
+
+
+@pytest.mark.slow
+@for_each([replace(row, also_on=None) for row in ROWS if row.is_stopped])
+@pytest.mark.parametrize(("sizes", "tolerance"), [((2, 2), 0.0), ((2, 1, 2), TOLERANCE)], ids=str)
+def test_with_stops(runs: Runs, row: Row, num_ranks: int, sizes: tuple, tolerance: float) -> None:
+    result = runs.stopped(row, sizes)
+    assert_same_states(result, runs.original(row, num_ranks), tolerance)
+    if ".best" in result.states[0]:  # only rank 0 has this object
+        assert torch.equal(runs.exported("best")["weights"], result.states[0][".best"])
 
 
 @for_each([row for row in all_rows().values() if row.refusal])

@@ -89,7 +89,12 @@ def test_the_ranks_choose_the_parts_that_belong_together(offers, chosen) -> None
     ],
 )
 def test_a_process_keeps_its_shard_on_another_number_of_ranks(had, num_shards, shards) -> None:
-    assert routes.inherit(had, num_shards) == shards
+    assert routes.inherit(had, num_shards, {}) == shards
+
+
+def test_an_heir_takes_its_shard_from_any_process() -> None:
+    assert routes.inherit([1, 2], 3, {0: 0}) == [0, 2]
+    assert routes.inherit([-1, 0, 1], 2, {0: 0, 2: 2}) == [0, 1, 1]
 
 
 def test_a_new_group_gets_the_state_of_one_other_group_once() -> None:

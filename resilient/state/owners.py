@@ -1,0 +1,87 @@
+"""Says to whom the objects belong that only some ranks protect, such as a saver on rank 0.
+
+**Such an object belongs to the number of its rank, and not to a process.** It needs no place of its
+own. Its small values are in the record of its rank (rank_state.py). Its modules and its large
+values make the state of each rank a shard (rank_shards.py). On the same number of ranks, records
+and shards stay with their numbers anyway.
+
+On another number of ranks, a process usually keeps its record and its shard, so that little has to
+move. The *owners* of such objects are the exception, and so is rank 0, because scripts often change
+a value only there. They take the record and the shard that their number had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from resilient.state.encoding import decode, encode
+from resilient.state.fingerprint import digest_of
+from resilient.state.gather import gather_distinct, gather_words
+from resilient.state.snapshot import RANK, StateSnapshot
+
+Owners: TypeAlias = dict[str, tuple[int, ...]]
+"""For each object that only some ranks protect, these ranks in ascending order."""
+
+
+def find_owners(names: Iterable[str], group: Any) -> Owners:
+    """Return the owners, given the names that this rank protects. Collective.
+
+    Args:
+        group: None: this rank is alone.
+    """
+    own = encode(sorted(names))
+    if group is None or len({digest for (digest,) in gather_words([digest_of(own)], group)}) == 1:
+        return {}
+    (by_rank,) = gather_distinct([own], group)
+    variants = {data: set(decode(data)) for data in set(by_rank)}
+    of_some = set.union(*variants.values()) - set.intersection(*variants.values())
+    return {
+        name: tuple(rank for rank, data in enumerate(by_rank) if name in variants[data])
+        for name in sorted(of_some)
+    }
+
+
+def heirs_of(old: Owners, new: Owners) -> dict[int, int]:
+    """Return the ranks that continue with the state of a certain old rank, each with this rank.
+
+    This is the rank with the same number. If that one had none of the objects, it is the first old
+    owner. So an object of the last rank, for example, goes to the new last rank.
+    """
+    heirs = {rank: rank for ranks in [(0,), *new.values()] for rank in ranks}
+    names = sorted(old.keys() & new.keys())
+    had_one = {rank for name in names for rank in old[name]}
+    for name in names:
+        heirs |= dict.fromkeys(set(new[name]) - had_one, old[name][0])
+    return heirs
+
+
+def object_of(key: str) -> str:
+    """Return the name of the object to which a tensor or a field belongs."""
+    return key.partition(".")[0]
+
+
+def without(snapshot: StateSnapshot, names: Collection[str]) -> StateSnapshot:
+    """Return a snapshot without these objects. The record in it stays as it is."""
+
+    def rest(by_key: Mapping[str, Any]) -> dict[str, Any]:
+        return {key: its for key, its in by_key.items() if object_of(key) not in names}
+
+    record, large = snapshot.tree[RANK]
+    return replace(
+        snapshot,
+        tree=rest(snapshot.tree) | {RANK: [record, rest(large)]},
+        parameters=rest(snapshot.parameters),
+        buffers=rest(snapshot.buffers),
+        others=rest(snapshot.others),
+    )
+
+
+def large_values_of(snapshot: StateSnapshot, names: Collection[str]) -> StateSnapshot:
+    """Return the large fields of these objects. The tree of the result has the node of each."""
+    large, others = (
+        {key: its for key, its in by_key.items() if object_of(key) in names}
+        for by_key in (snapshot.tree[RANK][1], snapshot.others)
+    )
+    return StateSnapshot(snapshot.step, large, others=others)

@@ -1,0 +1,50 @@
+"""Only rank 0 has a list of the steps, and perhaps a module and a large tensor that count them.
+
+The ranks of the first generation wait at step 7 if the argument "hold" is given.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import resilient
+
+NUM_STEPS = 12
+HABITS = set(sys.argv[3:])
+
+
+@resilient.train(parallel=resilient.Parallel() if "mesh" in HABITS else None)
+def main(job, out):
+    torch.manual_seed(0)
+    model = nn.Linear(2, 2) if "mesh" in HABITS else DistributedDataParallel(nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    steps, module = [], nn.ParameterList([torch.zeros(1)]).requires_grad_(False)
+    # Each rank has a large tensor of its own.
+    large = torch.full((1 << 19,), 100.0 * job.rank)
+    own = {"steps": steps, "module": module if "module" in HABITS else None} if not job.rank else {}
+    job.protect(model=model, optimizer=optimizer, large=large if "large" in HABITS else None, **own)
+    for step in range(job.step, NUM_STEPS):
+        while "hold" in HABITS and job.generation == 0 and step == 7:
+            (out / f"held-{job.rank}-{os.getpid()}").touch()
+            time.sleep(0.01)
+            job.log({})  # this raises an exception after a fault
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        steps.append(step)
+        module[0] += 1
+        large += 1
+        job.commit()
+    result = {"steps": steps, "module": module[0].item(), "large": large[-1].item()}
+    torch.save(result, out / f"final-{job.rank}.pt")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[2]))
