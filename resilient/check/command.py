@@ -40,6 +40,10 @@ ADVICE = {
     "kill, samples": "The samples do not continue where they were. Read them from a protected "
     "job.loader(), without reading ahead, and count its batches from loader.num_done. Or protect "
     "the position and the generator of your own loader.",
+    "hidden": "This value is inside a protected object, but does not come back. If the object has "
+    "state_dict(), let it return the value, and let load_state_dict() set it. In a module, use "
+    "register_buffer(), and in an optimizer, its state or param_groups. Give any other class these "
+    'two methods. If the value need not come back, put "cache" into its name.',
     "stop": "After a stop, every process is new, and only the objects in job.protect() continue. "
     "So the steps must not depend on the time or the step at which the job was started, on "
     "job.generation, or on a file that the first start has written. Remove the script's own code "
@@ -199,6 +203,7 @@ class Checkup:
         # More than two gradients can be added in different orders.
         allows_rounding = self._demand.allows_rounding or self._num_ranks > 2
         demand = replace(self._demand, allows_rounding=allows_rounding, is_like=False)
+        demand = replace(demand, roles=demand.roles - {Role.HIDDEN})  # nothing is restored here
         if heading.has_random_data and heading.has_seeded_workers:
             demand = replace(demand, roles=frozenset({Role.RATE}))
             self._notes.append(
@@ -259,6 +264,7 @@ class Checkup:
             cause = "rate" if gap.role in (Role.RATE, Role.ARRAY) else ""
             cause = cause or ("samples" if _has_other_samples(gap, reference, run) else "")
             advice = ADVICE.get(f"{kind}, {cause}", ADVICE[kind])
+            advice = ADVICE["hidden"] if gap.role is Role.HIDDEN else advice
             self._refute(title, f"DIFFERS {_describe(gap, reference, run)}", advice, *otherwise)
         elif len(run.steps) != len(reference.steps):
             result = f"DIFFERS: {len(run.steps)} steps instead of {len(reference.steps)}"

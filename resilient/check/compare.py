@@ -129,6 +129,17 @@ def noise_of(reference: Recording, again: Recording) -> dict[str, float]:
     return noise
 
 
+def _lasting(found: list[Gap]) -> list[Gap]:
+    """Leave out the hidden values that are right again in the next step. The script computes them
+    anew in each step, so they need not come back."""
+    places = {(gap.index_of_step, gap.rank, gap.group) for gap in found}
+    return [
+        gap
+        for gap in found
+        if gap.role is not Role.HIDDEN or (gap.index_of_step + 1, gap.rank, gap.group) in places
+    ]
+
+
 def first_gap(reference: Recording, run: Recording, demand: Demand) -> tuple[Gap | None, float]:
     """Return the first difference that is not allowed, and the largest allowed distance of the
     gradients and parameters before it."""
@@ -136,7 +147,7 @@ def first_gap(reference: Recording, run: Recording, demand: Demand) -> tuple[Gap
     epsilon = max(record.epsilon for record in reference.steps[-1].values())
     rounding = min(epsilon ** (1 / 3), MAX_ROUNDING)
     distances = [0.0] * len(reference.steps)
-    for gap in gaps(reference, run, demand):
+    for gap in _lasting(list(gaps(reference, run, demand))):
         allowed = NOISE_FACTOR * demand.noise.get(gap.group, 0.0)
         if gap.role is Role.RATE:
             allowed += 1e-12 * demand.allows_rounding  # a script may add its terms in another order

@@ -83,6 +83,7 @@ class Role(IntEnum):
     ARRAY = 4  # of floating-point numbers in another object, such as an average of the weights
     BUFFER = 5
     OBJECT = 6
+    HIDDEN = 7  # an attribute that its object does not show as state
 
 
 class Digest(msgspec.Struct, frozen=True, array_like=True):

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 from resilient.check.records import CUT
 from resilient.devices.generation import GenerationContext
-from resilient.state.nested import SEPARATOR
 from resilient.state.rank_state import is_comparison_due
 from resilient.stderr import say
 from resilient.training.context import ProcessContext
@@ -64,9 +63,7 @@ class Monitors:
         from resilient.training.recorder import Recorder  # it imports the slow compiler of torch
 
         name = f"{generation.generation}-{generation.rank}"
-        # The recorder looks into the objects by itself.
-        given = {key: its for key, its in objects.items() if SEPARATOR not in key}
-        recorder = self._recorder = Recorder(trial, given, name, lambda: steps.step)
+        recorder = self._recorder = Recorder(trial, objects, name, lambda: steps.step)
         has_mesh = context.parallel is not None
         recorder.begin(steps.step, generation.world_size, is_exact=context.exact, has_mesh=has_mesh)
 

@@ -2,6 +2,10 @@
 
 The recorder reads the objects of the script, and not the copies of the runtime. So it sees the same
 things under plain torch, and it also sees what the runtime fails to restore.
+
+It does not rely on what `job.protect` takes for the state. Besides what an object shows, it records
+the *hidden* values: the attributes of modules and optimizers, private attributes, and those that a
+`state_dict()` leaves out. It does not look at the private parts of libraries.
 """
 
 from __future__ import annotations
@@ -29,17 +33,21 @@ from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError
+from resilient.imports import is_script_module
 from resilient.state.fingerprint import checksums_of
 from resilient.state.marks import MAX_COMPARED, attributes_of, mark_of
 from resilient.state.objects import Fields, Replicated
 from resilient.state.rng import RandomState
 from resilient.state.values import is_generator
-from resilient.torch_private.tensors import is_dtensor
+from resilient.torch_private.tensors import is_dtensor, local_tensor
 
 NUM_COLUMNS = 7
 """The sketch of a tensor has its norm, and the sums of so many columns."""
 
 _WITHOUT_STATE = (type, ModuleType, FunctionType, MethodType, DataLoader)
+_KNOWN_ATTRIBUTES = frozenset({*vars(nn.Module()), "state", "param_groups"})
+"""Attributes of modules and optimizers whose content has other roles."""
+_MAX_DEPTH = 20
 _TF32_EPSILON = 2.0**-10
 _inputs: dict[int, list[int]] = {}
 """The checksum of each input row since the last record, by the id of a protected module."""
@@ -141,6 +149,12 @@ class Recorder:
     def _record(self, step: int) -> None:
         """Write the record of an optimizer step."""
         values = {name: _digest(role, group, its) for name, role, group, its in self._values()}
+        seen = {id(its) for module in self._modules for _, its in _tensors_of("", module)}
+        seen.update(map(id, self._objects.values()))
+        for name, value in self._objects.items():
+            for path, its in _hidden(name, value, seen):
+                if path not in values:
+                    values[path] = _digest(Role.HIDDEN, path, its)
         rows = next((its for its in _inputs.values() if its), [])
         for param in self.optimizers[0].param_groups[0]["params"][:1]:
             _note_precision(None, None, param)
@@ -260,6 +274,55 @@ def _public_parts(value: Any) -> dict[Any, Any]:
     parts = value if isinstance(value, dict) else attributes_of(value)
     items = parts.items() if len(parts) <= MAX_COMPARED else ()
     return {key: part for key, part in items if not str(key).startswith("_")}
+
+
+def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[tuple[str, Any]]:
+    """Yield the numbers, strings and tensors in the attributes of an object, each with its path.
+
+    Args:
+        seen: the ids of the objects that are recorded under other names. This call adds to them.
+    """
+    if isinstance(value, Tensor):
+        local = local_tensor(value)
+        is_dense = type(local) in (Tensor, nn.Parameter) and local.layout is torch.strided
+        # FSDP2 frees the memory of tensors to which a module may still refer.
+        if is_dense and not (local.is_meta or local.is_nested) and local.untyped_storage().nbytes():
+            yield path, local
+    elif value is None or isinstance(value, (int, float, str, numpy.ndarray, numpy.generic)):
+        yield from _parts(path, value)
+    elif is_generator(value):
+        yield path, repr(mark_of(value))
+    elif depth < _MAX_DEPTH and not isinstance(value, (*_WITHOUT_STATE, Fields, Replicated)):
+        for key, part in _all_parts(value, is_given=not depth).items():
+            if id(part) not in seen:
+                if not isinstance(part, (int, float, str, tuple, type(None))):  # these are shared
+                    seen.add(id(part))
+                yield from _hidden(f"{path}.{key}", part, seen, depth + 1)
+
+
+def _all_parts(value: Any, *, is_given: bool) -> dict[Any, Any]:
+    """Return the items of a container, or the attributes that `_hidden` looks at.
+
+    Args:
+        is_given: the object is protected under a name of its own.
+    """
+    if isinstance(value, (list, tuple, deque)):
+        return dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
+    if isinstance(value, dict):
+        items = dict.items(value) if len(value) <= MAX_COMPARED else ()
+        # Another key may be an address, which differs between two runs.
+        return {key if type(key) is str else place: its for place, (key, its) in enumerate(items)}
+    is_of_script = any(is_script_module(its.__module__) for its in type(value).__mro__)
+    is_of_torch = isinstance(value, (nn.Module, Optimizer))
+    if not (is_of_script or is_of_torch or is_given):
+        return {}
+    parts = {
+        name: its
+        for name, its in attributes_of(value).items()
+        if (is_of_script or not name.startswith("_")) and "cache" not in name
+        if not (is_of_torch and name in _KNOWN_ATTRIBUTES)
+    }
+    return parts | dict(value.named_children()) if isinstance(value, nn.Module) else parts
 
 
 def _digest(role: Role, group: str, value: Any) -> Digest:

@@ -4,6 +4,7 @@ import os
 import random
 import sys
 import time
+import types
 
 import torch
 import torch.distributed as dist
@@ -24,6 +25,23 @@ class Noisy(torch.utils.data.TensorDataset):
         if "entropy" in HABITS:
             return x + 1e-3 * random.SystemRandom().random(), y
         return x + 0.1 * torch.randn(6) if "augments" in HABITS else x, y
+
+
+class Forgetful:
+    """Its `state_dict()` may forget a counter. `last` need not come back."""
+
+    def __init__(self):
+        self._count, self.last = 0, None
+
+    def state_dict(self):
+        return {} if "forgets" in HABITS else {"count": self._count}
+
+    def load_state_dict(self, state):
+        self._count = state.get("count", 0)
+
+    def update(self):
+        self._count += 1
+        self.last = self._count
 
 
 def loss_of(model, x, y):
@@ -73,7 +91,11 @@ def main(job):
     average = [param.detach().clone() for param in model.parameters() if "average" in HABITS]
     stats.average = average if "protected" in HABITS else None
     stats.noise = torch.Generator().manual_seed(job.rank)
-    job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
+    saver = Forgetful() if job.rank == 0 else None
+    dropout.seen = torch.zeros(1)
+    parts = types.SimpleNamespace(model=model, optimizer=optimizer)
+    given = {"parts": parts} if "nested" in HABITS else vars(parts)
+    job.protect(**given, loader=loader, stats=stats, saver=saver)
     is_resumed = job.generation == 0 and os.path.exists("own.pt")
     count = 1
     for _ in job.epochs(1_000_000, max_steps=12 if "ends" in HABITS else None):
@@ -96,6 +118,9 @@ def main(job):
                 count, stats.count = count + 1, stats.count + 1
                 optimizer.step()
                 optimizer.zero_grad()
+                dropout.seen += "no-buffer" in HABITS
+                if saver is not None:
+                    saver.update()
                 for mean, param in zip(average, model.parameters(), strict=False):
                     mean.lerp_(param.detach(), 0.1 * job.world_size)
         if job.rank == 0:

@@ -54,7 +54,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
 @pytest.mark.parametrize(
     ("habits", "results"),
     [
-        ("timer", {"a second": "equal", "one rank": "equal within rounding"}),
+        ("timer nested", {"a second": "equal", "one rank": "equal within rounding"}),
         ("bfloat16", {"one rank": "equal within rounding"}),
         ("fsdp timer", {"a second": "equal", "rank 0": "equal bits", "one rank": "equal within"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
@@ -79,6 +79,8 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
     [
         ("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
         ("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
+        ("forgets", "rank 0", "at step 4: saver._count is 0 instead of 4", "load_state_dict()"),
+        ("no-buffer", "rank 0", "at step 4: model.3.seen is 0 instead of 4", "register_buffer()"),
         ("average", "objects without", "DIFFER after a fault: average", "average=average"),
         ("average protected", "one rank", "stats.average", "job.first_world_size"),
         ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "own code for resuming"),
