@@ -189,7 +189,7 @@ def with_values_of(record: bytes, earlier: bytes) -> bytes:
 
 def without_generators(record: bytes) -> bytes:
     """Return a record for a rank whose generators must get a new seed."""
-    return _encoder.encode(replace(record_of(record), generators=Generators()))
+    return _encoder.encode(replace(record_of(record), generators=Generators(), of_loaders={}))
 
 
 class RankState:
