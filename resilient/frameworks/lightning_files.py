@@ -73,7 +73,8 @@ def _place_of(logger: Any, earlier: dict[str, Any] | None) -> dict[str, Any]:
     """Return the attributes that determine the directory of a logger, and create the directory."""
     place = {key: absolute(vars(logger)[key]) for key in _PLACE if key in vars(logger)}
     place["_name"] = logger.name
-    if earlier is not None and logger._version is None and place.items() <= earlier.items():
+    is_made_up = vars(logger)["_version"] is None  # a name of Lightning, and not of torch
+    if earlier is not None and is_made_up and place.items() <= earlier.items():
         return earlier
     logger._fs.makedirs(logger.log_dir, exist_ok=True)  # the next logger may have the same root
     return place | {"_version": logger.version}
