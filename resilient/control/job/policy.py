@@ -227,7 +227,9 @@ def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     """Yield the result of `_symptoms`. Before a symptom whose code is skipped, yield it once more
     for any step."""
     for key, fault, what, blame in _symptoms(state):
-        if key[0] != _ANY_STEP and _skips_code(state, fault):
+        # The errors of a device have no line, so those of different machines would count as one.
+        is_of_device = fault.error is not None and fault.error.harm is Harm.CONTEXT
+        if key[0] != _ANY_STEP and not is_of_device and _skips_code(state, fault):
             yield (_ANY_STEP, *key[1:]), fault, _again_text(fault), blame
         yield key, fault, what, blame
 
