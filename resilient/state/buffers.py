@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects import MAX_SMALL_BYTES, Fields
-from resilient.torch_private.tensors import is_dtensor, module_buffers, version_of
+from resilient.torch_private.tensors import is_dtensor, is_saved, module_buffers, version_of
 
 PREFIX = "buffers of "
 """This text and the name of a protected module are the name of its `ModuleBuffers`."""
@@ -75,9 +75,13 @@ class ModuleBuffers(Fields):
         """Ignore the writes since `sort`, because they have been undone."""
         self._marks = self._read_marks()
 
-    def large_fields(self) -> list[str]:
-        """Return the fields that are too large for a record."""
-        return [field for field in self._places if _size(self._buffers(field)) > MAX_SMALL_BYTES]
+    def large_fields(self) -> dict[str, bool]:
+        """Return for each field that is too large for a record whether `state_dict()` has it."""
+        return {
+            field: is_saved(owners[0], name)
+            for field, (name, owners) in self._places.items()
+            if _size(self._buffers(field)) > MAX_SMALL_BYTES
+        }
 
     def checksums(self) -> dict[str, int]:
         """Return a checksum of each field, also of those that `read` leaves out."""

@@ -809,8 +809,8 @@ class Protected:
 
     def compare_ranks(self) -> None:
         """Compare the values of all ranks, and share their known writes. Collective."""
-        if large := self.rank_state.compare(self._peers()):
-            self._keep_apart(large[0])
+        for key in self.rank_state.compare(self._peers()):
+            self._keep_apart(key)
         known = self._known_writes
         for words in _all_gather([known.early, known.before_batches], self._peers()):
             known.learn(*words)

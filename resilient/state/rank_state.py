@@ -224,6 +224,7 @@ class RankState:
         self._committed = RankRecord()  # the newest complete record
         self._within_step: list[RankRecord] = []  # the records since then
         self._differing: frozenset[str] = frozenset()
+        self._named_caches: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
         self._objects: dict[str, Fields] = {}
@@ -480,10 +481,22 @@ class RankState:
             node = pack(value, key, lambda path, tensor: str(checksum(tensor)))
             checksums[key] = zlib.crc32(encode(node))
         modules = self._buffers().items()
-        buffers = [f"{name}.{field}" for name, its in modules for field in its.large_fields()]
+        saved = {f"{n}.{k}": its for n, m in modules for k, its in m.large_fields().items()}
+        buffers = [key for key in saved if saved[key]]
         own = _Summary(checksums, self._differing, large=frozenset([*large, *buffers]))
         summaries = self._exchange(own if checksums or buffers else None, group)
+        self._name_caches(self._differing.intersection(saved).difference(buffers))
         return sorted(self._differing.intersection(key for its in summaries for key in its.large))
+
+    def _name_caches(self, keys: frozenset[str]) -> None:
+        """Name large buffers that differ, and that `state_dict()` leaves out. They are usually
+        caches, such as a mask for the longest sequence of a rank, and not worth a shard."""
+        if self._rank == 0 and (new := keys - self._named_caches):
+            self._named_caches |= new
+            self._note(
+                f"{_listed(new)} differs between the ranks, but is large and not persistent. So a "
+                "replaced rank gets that of another rank. If it is no cache, make it persistent"
+            )
 
     def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
         """Return the summaries of all ranks, and add the values that differ to `_differing`.

@@ -40,6 +40,7 @@ from resilient.torch_private.tensors import (
     is_saved,
     local_tensor,
     module_buffers,
+    module_dicts,
     scaler_state,
     sharded_parameters,
     unwrapped,
@@ -97,7 +98,8 @@ class ProtectedObjects:
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._buffers: list[_Buffer] = []
-        self._buffer_dicts: list[Any] = []  # of all submodules
+        self._tensor_dicts: list[Any] = []  # of all submodules
+        self._child_dicts: list[Any] = []
         self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
         self._others: list[tuple[str, Any]] = []
         self._claimed: set[int] = set()
@@ -111,7 +113,7 @@ class ProtectedObjects:
                 self._add_other(name, value, before)
         # An optimizer restores the parameters that it trains.
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
-        self._num_buffers = self._count_buffers()
+        self._parts = self._read_parts()
         self._check_groups()
         self._name_trained()
 
@@ -131,14 +133,16 @@ class ProtectedObjects:
         return [f"{name}.{path}._extra_state" for name, path, _ in self._extra]
 
     def is_outdated(self) -> bool:
-        """Return whether an optimizer has other groups now, or a module has got a buffer."""
+        """Return whether an optimizer has other groups now, or a module has other parts."""
         has_new_groups = any(entry.has_new_groups() for entry in self._entries.values())
-        return has_new_groups or self._count_buffers() != self._num_buffers
+        return has_new_groups or self._read_parts() != self._parts
 
-    def _count_buffers(self) -> int:
-        """Count the buffers that are not None, without a loop in Python: this runs in each step."""
-        buffers = chain.from_iterable(map(methodcaller("values"), filter(None, self._buffer_dicts)))
-        return sum(map(is_not, buffers, repeat(None)))
+    def _read_parts(self) -> tuple[int, list[tuple[str, nn.Module]]]:
+        """Return the number of tensors in all modules, and their children. This runs in each step,
+        so it has no loop in Python. FSDP2 exchanges the parameters, so they are only counted."""
+        tensors = chain.from_iterable(map(methodcaller("values"), filter(None, self._tensor_dicts)))
+        children = chain.from_iterable(map(methodcaller("items"), filter(None, self._child_dicts)))
+        return sum(map(is_not, tensors, repeat(None))), list(children)
 
     # ------------------------------------------------------------ registering
 
@@ -168,7 +172,9 @@ class ProtectedObjects:
 
     def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
         is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
-        self._buffer_dicts.append(module_buffers(owner))
+        parameters, children = module_dicts(owner)
+        self._tensor_dicts += [parameters, module_buffers(owner)]
+        self._child_dicts.append(children)
         for attribute, buffer in module_buffers(owner).items():
             if buffer is None or id(buffer) in self._claimed:
                 continue

@@ -123,6 +123,11 @@ def module_buffers(module: nn.Module) -> dict[str, Tensor | None]:
     return module._buffers
 
 
+def module_dicts(module: nn.Module) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the dictionaries in which the module has its own parameters and its children."""
+    return module._parameters, module._modules
+
+
 def is_saved(module: nn.Module, name: str) -> bool:
     """Return whether `module.state_dict()` contains the parameter or buffer with this name."""
     return name not in module._non_persistent_buffers_set

@@ -776,6 +776,7 @@ def train_a_new_layer(run):
     [
         (torch.optim.SGD, train_a_stranger, "a parameter of shape (3,) that no protected module"),
         (torch.optim.SGD, train_a_new_layer, "model.c.bias was added"),
+        (torch.optim.SGD, lambda run: run.model.update({"c": nn.Linear(2, 2)}), "model.c.bias was"),
         (OwnFormat, exchange_a_parameter, "the parameter groups of optimizer have changed"),
     ],
 )

@@ -460,10 +460,14 @@ def large_and_differing(rank: int) -> list[str]:
     model, own = nn.Module(), torch.arange(1 << 19).roll(rank)
     model.register_buffer("mask", torch.ones(1 << 19))
     model.register_buffer("queue", own)
+    model.register_buffer("angles", own.clone(), persistent=False)
     stats = resilient.State(
         rank=rank, own=own, equal=torch.ones(1 << 19), best=None if rank else own
     )
-    found = attached({"model": model, "stats": stats}, rank).compare(torch.distributed.group.WORLD)
+    notes: list[str] = []
+    state = attached({"model": model, "stats": stats}, rank, notes=notes)
+    found = state.compare(torch.distributed.group.WORLD)
+    assert [line.partition(" differs")[0] for line in notes] == ["buffers of model.angles"][rank:]
     return [key.partition(" #")[0] for key in found]
 
 
