@@ -15,8 +15,9 @@ from __future__ import annotations
 import math
 import weakref
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import islice
 from pathlib import PurePath
 from typing import Any
@@ -36,50 +37,78 @@ _NUM_ITEMS = 8  # the number of items that are read from a container in an entry
 _MAX_PARTS = 64  # the number of items of a container that are searched for columns
 _MAX_DEPTH = 3
 
-_first: dict[int, int] = {}
-"""The first checksum of each living data set, by its id. A data set that outlives a fault may have
-filled or shuffled its columns since."""
+
+@dataclass
+class _Known:
+    """A data set that may outlive a fault. The training may fill or shuffle its columns.
+
+    Attributes:
+        first: the checksum of its own columns that the loaders report.
+        before_set_up: their real checksum when the current call of the train function began.
+    """
+
+    dataset: weakref.ref[Any]
+    first: int
+    before_set_up: int
+
+
+_known: dict[int, _Known] = {}
+
+
+def begin_generation() -> None:
+    """Let the changes of the training so far count for nothing, but those of the next set-up."""
+    for known in list(_known.values()):
+        if (dataset := known.dataset()) is not None:
+            known.before_set_up = _look_into(dataset)[0]
 
 
 def checksum_of_samples(dataset: Any, samplers: Iterable[Any] = ()) -> int:
     """Return the checksum of the columns of a data set, and of the indices that samplers hold."""
     indices = [getattr(its, "indices", its) for its in samplers]
-    return _crc([_of_dataset(dataset), [_rows(its) for its in indices if _is_column(its)]])
+    return _crc([_of_dataset(dataset), [_of_column(its) for its in indices if _is_column(its)]])
 
 
 def _of_dataset(dataset: Any, outer: tuple[int, ...] = ()) -> int:
     """Return the checksum of a data set. `outer` has the ids of the data sets around it."""
-    if id(dataset) in _first or id(dataset) in outer:
-        return _first.get(id(dataset), 0)
+    own, inner = _look_into(dataset)
+    key, outer = id(dataset), (*outer, id(dataset))
+    if key in _known and _known[key].before_set_up == own:
+        own = _known[key].first
+    else:
+        with suppress(TypeError):  # a list has no weak references
+            _known[key] = _Known(weakref.ref(dataset, lambda _: _known.pop(key, None)), own, own)
+    return _crc([own, *(_of_dataset(its, outer) for its in inner if id(its) not in outer)])
+
+
+def _look_into(dataset: Any) -> tuple[int, list[Any]]:
+    """Return the checksum of the columns of a data set, and the data sets in it."""
+    if _is_column(dataset):
+        return _of_column(dataset), []
     length = -1
     with suppress(Exception):  # an inner data set need not have a length
         length = len(dataset)
-    if _is_column(dataset):
-        checksum = _crc(_rows(dataset))
-    else:
-        checksum = _crc(sorted(_columns(dataset, length, (*outer, id(dataset)), _MAX_DEPTH)))
-    with suppress(TypeError):  # a list has no weak references
-        weakref.finalize(dataset, _first.pop, id(dataset), None).atexit = False
-        _first[id(dataset)] = checksum
-    return checksum
-
-
-def _columns(value: Any, length: int, outer: tuple[int, ...], depth: int) -> Iterator[int]:
-    """Yield a checksum for each column of this length in a value, and for each inner data set."""
-    for part in _parts(value) if depth else ():
-        if _is_column(part) and len(part) == length:
-            yield _crc(_rows(part))
-        elif isinstance(part, Dataset) or _is_table(part):
-            yield _of_dataset(part, outer)
-        else:
-            yield from _columns(part, length, outer, depth - 1)
+    columns, inner, parts = [], [], _parts(dataset)
+    for _ in range(_MAX_DEPTH):
+        deeper = []
+        for part in parts:
+            if _is_column(part) and len(part) == length:
+                columns.append(_of_column(part))
+            elif isinstance(part, Dataset) or _is_table(part):
+                inner.append(part)
+            else:
+                deeper += _parts(part)
+        parts = deeper
+    return _crc(columns), inner
 
 
 def _parts(value: Any) -> list[Any]:
     if type(value) in (list, tuple):
         return list(value[:_MAX_PARTS])
     named = value if type(value) is dict else attributes_of(value) if is_plain_object(value) else {}
-    return [its for name, its in islice(named.items(), _MAX_PARTS) if "cache" not in str(name)]
+    if len(named) > _MAX_PARTS and named is value:  # it holds data, in an order that may vary
+        return []
+    names = sorted(name for name in named if type(name) is str and "cache" not in name)
+    return [named[name] for name in names]
 
 
 def _is_column(value: Any) -> bool:
@@ -90,9 +119,17 @@ def _is_column(value: Any) -> bool:
 
 
 def _is_table(value: Any) -> bool:
-    """Return whether this is a table of `datasets` or of pandas, or a column of the latter."""
+    """Return whether this is a table of `datasets` or of pandas, or one of their columns."""
     kind = type(value)
-    return kind.__module__.startswith("datasets.arrow_dataset") or hasattr(kind, "iloc")
+    return kind.__module__ == "datasets.arrow_dataset" or hasattr(kind, "iloc")
+
+
+def _of_column(column: Any) -> int:
+    """Return the checksum of a column, or 0 if its library does not give its entries."""
+    try:
+        return _crc(_rows(column))
+    except Exception:
+        return 0
 
 
 def _rows(column: Any) -> list[Any]:
@@ -102,6 +139,8 @@ def _rows(column: Any) -> list[Any]:
         return [_stable(column[place]) for place in places]
     if hasattr(column, "iloc"):
         return list(map(_stable, column.iloc[places].to_numpy().tolist()))
+    if hasattr(column, "column_name"):
+        column = column.source.select_columns(column.column_name)
     return list(map(_stable, column.with_format("arrow")[places].to_pylist()))  # nothing is decoded
 
 

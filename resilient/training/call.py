@@ -25,6 +25,7 @@ from resilient.check.records import TRIAL_SEED
 from resilient.control import events as ev
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind
+from resilient.data import samples
 from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
@@ -35,7 +36,7 @@ from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
 from resilient.state.gather import group_of, make_own_group
-from resilient.state.nested import with_nested
+from resilient.state.nested import SEPARATOR, with_nested
 from resilient.state.optimizers import KeptGradients
 from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
 from resilient.state.rng import Generators, seed_rank
@@ -97,6 +98,7 @@ class TrainCall:
             add=self.steps.gradients.add,
             group=lambda: self.steps.gradients.group,
         )
+        samples.begin_generation()
         accelerate.begin_generation(device)
         fabric.begin_generation(device, generation_context.rank, point.step)
 
@@ -367,6 +369,7 @@ class TrainCall:
             return accelerate.unwrap(ddp.unwrap(fabric.unwrap(value)), num_ranks)
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
+        objects |= _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call
         objects |= accelerate.numbered_saves(self.choose_once, is_repeated=self.is_repeated)
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
@@ -562,6 +565,17 @@ class TrainCall:
         self._mesh = self._data_mesh = self._checks = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)
+
+
+def _generators_of_loaders(objects: dict[str, Any]) -> dict[str, torch.Generator]:
+    """Return the generators from which protected loaders draw the seed of each epoch, unless the
+    script has protected them itself."""
+    given = set(map(id, objects.values()))
+    return {
+        f"{name}{SEPARATOR}generator": its.generator
+        for name, its in objects.items()
+        if isinstance(its, JobLoader) and its.generator and id(its.generator) not in given
+    }
 
 
 def _tensors_of(objects: Iterable[Any]) -> list[Tensor]:

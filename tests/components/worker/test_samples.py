@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, SubsetRandomSampler, TensorDataset
 
+from resilient.data import samples
 from resilient.errors import ConfigError
 from tests.components.worker.loaders import make_loader
 
@@ -58,6 +59,19 @@ def test_what_differs_between_machines_or_changes_with_use_is_no_other_data():
     state = make_loader(survivor, 4).state_dict()
     make_loader(Files(range(100), "/scratch/2", numpy.ones(100)), 4).load_state_dict(state)
     survivor.reader.samples.reverse()
+    samples.begin_generation()
     make_loader(survivor, 4).load_state_dict(state)
     state = make_loader(VALUES, 4).state_dict()
     make_loader(VALUES * (1 + 1e-6), 4).load_state_dict(state)
+
+
+def test_a_set_up_that_shuffles_a_surviving_data_set_once_more_is_noticed():
+    def set_up(data: Files) -> Any:
+        samples.begin_generation()
+        numpy.random.default_rng(0).shuffle(data.reader.samples)
+        return make_loader(Subset(data, range(80)), 4)
+
+    state = set_up(survivor := Files(range(100))).state_dict()
+    set_up(Files(range(100))).load_state_dict(state)
+    with pytest.raises(ConfigError, match="data has other samples"):
+        set_up(survivor).load_state_dict(state)

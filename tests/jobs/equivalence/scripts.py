@@ -815,8 +815,9 @@ def worker_init_fn(job):
 
 @row("rank=0,step=20", differs_on_fewer=RANDOM)
 def generator(job):
-    """The loader leaves the global generator alone, which the dropout shows."""
-    loader = job.loader(Points(), 4, generator=torch.Generator().manual_seed(5))
+    """The loader leaves the global generator alone, which the dropout shows. The data worker gets
+    its seed of each epoch from this one."""
+    loader = job.loader(Noisy(), 4, num_workers=1, generator=torch.Generator().manual_seed(5))
     return fit(job, DDP(net(nn.Dropout(0.3))), loader)
 
 

@@ -174,3 +174,14 @@ def test_contract(warm, tmp_path, name):
 if __name__ == "__main__":
     globals()[f"check_{sys.argv[1]}"](sys.argv[2])
     print("checked")
+
+
+def test_the_checksum_of_the_samples_sees_the_order_of_a_table() -> None:
+    import datasets
+
+    from resilient.data.samples import checksum_of_samples
+
+    table = datasets.Dataset.from_dict({"text": [f"line {number}" for number in range(100)]})
+    for part in (lambda its: its, lambda its: its["text"], lambda its: its.to_pandas()):
+        checksums = [checksum_of_samples(part(table.shuffle(seed))) for seed in (0, 0, 1)]
+        assert checksums[0] == checksums[1] != checksums[2]
