@@ -1,7 +1,8 @@
 """Finds the modules, optimizers, schedulers and gradient scalers inside protected plain objects.
 
 Each of them is then protected under a name of its own, such as "ema/module". So its tensors are
-restored and resharded like those of the model, and no step copies them.
+restored and resharded like those of the model, and no step copies them. The same holds for an
+optimizer or a scheduler in an attribute of a module, and for an object there that holds a module.
 """
 
 from __future__ import annotations
@@ -15,8 +16,9 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from resilient.imports import is_script_module
 from resilient.state.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
-from resilient.state.objects import State
+from resilient.state.objects import State, has_state_dict
 from resilient.state.values import is_plain_object
 
 SEPARATOR = "/"
@@ -37,15 +39,33 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
     covered = {its for value in objects.values() for its in _ids_of_state(value)}
     modules = [value for value in objects.values() if isinstance(value, nn.Module)]
     covered.update(id(part) for module in modules for part in module.modules())
+    covered.update(map(id, objects.values()))
+
+    def add(path: str, value: Any) -> None:
+        if not covered.issuperset(ids := _ids_of_state(inner := unwrap(value))):
+            covered.update(ids)
+            found[path] = inner
+
     for name, value in objects.items():
-        has_methods = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-        if has_methods or not is_plain_object(value):
-            continue
-        for path, wrapped in _inside(name, value, set(map(id, objects.values()))):
-            if not covered.issuperset(ids := _ids_of_state(inner := unwrap(wrapped))):
-                covered.update(ids)
-                found[path] = inner
+        for path, part in _in_attributes(name, value) if isinstance(value, nn.Module) else ():
+            inner = [its for its in attributes_of(part).values() if isinstance(its, nn.Module)]
+            is_holder = any(not covered.issuperset(_ids_of_state(unwrap(its))) for its in inner)
+            if is_holder or issubclass(type(part), _LIFTED):
+                add(path, part)
+    for name, value in list(found.items()):
+        if is_plain_object(value) and not has_state_dict(value):
+            for path, part in _inside(name, value, set(map(id, found.values()))):
+                add(path, part)
     return found
+
+
+def _in_attributes(name: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
+    """Yield the optimizers and the plain objects in the public attributes of a script's modules."""
+    for prefix, owner in module.named_modules(prefix=name):
+        for key, part in vars(owner).items() if is_script_module(type(owner).__module__) else ():
+            is_object = is_plain_object(part) or isinstance(part, Optimizer)
+            if is_object and not key.startswith("_") and "cache" not in key:
+                yield f"{prefix}.{key}".replace(".", SEPARATOR), part
 
 
 def _ids_of_state(value: Any) -> list[int]:

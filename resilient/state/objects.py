@@ -72,6 +72,15 @@ class Fields:
         raise NotImplementedError
 
 
+def has_state_dict(value: Any) -> bool:
+    """Return whether an object says by itself what its state is. A wrapper that only forwards these
+    methods to a module does not, because it may have further state."""
+    if not hasattr(value, "state_dict") or not hasattr(value, "load_state_dict"):
+        return False
+    owner = getattr(value.state_dict, "__self__", value)
+    return owner is value or not isinstance(owner, nn.Module) or not is_plain_object(value)
+
+
 def fields_of(name: str, value: Any, is_foreign: Callable[[Any], bool]) -> Fields:
     """Return the fields of an object that is neither a module nor an optimizer.
 
@@ -85,7 +94,7 @@ def fields_of(name: str, value: Any, is_foreign: Callable[[Any], bool]) -> Field
         return value
     if isinstance(value, State):
         return _Declared(value)
-    if hasattr(value, "state_dict") and hasattr(value, "load_state_dict"):
+    if has_state_dict(value):
         return StateDict(value)
     if isinstance(value, (list, dict, set, deque, Tensor, numpy.ndarray)) or is_generator(value):
         return _InPlace(name, value)

@@ -100,7 +100,7 @@ class Converter:
         if isinstance(value, (nn.Module, Optimizer)):
             raise ConfigError(
                 f"{path} is a {kind.__name__} inside another object: create it before "
-                "job.protect(), and pass it to job.protect() under a name of its own"
+                "job.protect(), pass it under a name of its own, and leave it in its place"
             )
         if is_generator(value):
             return {_KIND: "generator", "value": _read_generator(value)}

@@ -799,6 +799,26 @@ def test_what_is_found_inside_a_plain_object():
     assert found == objects | {"x": owner, "x/scheduler": scheduler, "x/a/b/0/0/0/c/0": deep}
 
 
+class Forwarding:
+    def __init__(self, module):
+        self.module = module
+
+    def __getattr__(self, name):
+        return getattr(self.module, name)
+
+
+class WithHelpers(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        self.optimizer = torch.optim.SGD(self.parameters())
+        self.average, self.options = Forwarding(nn.Linear(1, 1)), SimpleNamespace(owner=self)
+
+
+def test_what_is_found_in_the_attributes_of_a_module():
+    found = with_nested({"x": nn.Sequential(WithHelpers())}, lambda its: its)
+    assert list(found) == ["x", "x/0/optimizer", "x/0/average", "x/0/average/module"]
+
+
 def test_extra_state_and_own_format_of_an_optimizer():
     class WithExtra(nn.Linear):
         calls = 0
