@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, Dataset
@@ -175,6 +176,7 @@ class ReadAhead(Generic[Tag]):
         self._resumed = self._random.read() if self._earlier else None
         self._drawing: tuple[_Fetched[Tag], Generators] | None = None
         self._thread, self._lock = threading.current_thread(), threading.RLock()
+        self._num_left, self._has_thread = length, False
         self._error: BaseException | None = None  # of a load in another thread
 
     @property
@@ -196,13 +198,21 @@ class ReadAhead(Generic[Tag]):
             self._end_draws()
         if data is _END or not self._fetched:
             raise self._error or self._prefetcher.mistake()
+        self._num_left -= 1
         return data, self._fetched.popleft().tag
 
     def close(self) -> None:
-        """End the pass. A thread of the prefetcher loads nothing afterwards."""
+        """End the pass. A thread of the prefetcher loads nothing afterwards.
+
+        The prefetcher runs to its end if it has no batch left, because it may reset itself there.
+        One with a thread does so in any case, or this thread would wait for its queue for ever.
+        """
         self._loads = iter(())
-        with self._lock, closing(self._results):
+        with self._lock:
             self._error = None
+        with closing(self._results), suppress(Exception):  # the pass is over in any case
+            if self._has_thread or not self._num_left:
+                deque(islice(self._results, len(self._fetched) + 1), 0)
 
     def _feed(self) -> Iterator[Any]:
         while True:
@@ -215,6 +225,7 @@ class ReadAhead(Generic[Tag]):
     def _fetch(self) -> Any:
         # The draws of another thread have no fixed place among those of the training.
         is_in_turn = threading.current_thread() is self._thread
+        self._has_thread |= not is_in_turn
         if is_in_turn:
             self._end_draws()
             if self._earlier:

@@ -7,18 +7,20 @@ data set instead: the lists and arrays that have one entry for each sample, such
 `Subset`, the names of files, or labels.
 
 A wrong alarm would end a job. So the checksum leaves out what may rightly differ between machines:
-the directory of a file, and all but the sign and the exponent of a floating-point number.
+the directory that all files have in common, flags, and all but the sign and the exponent of a
+floating-point number.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import weakref
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, zip_longest
 from pathlib import PurePath
 from typing import Any
 
@@ -127,38 +129,47 @@ def _is_table(value: Any) -> bool:
 def _of_column(column: Any) -> int:
     """Return the checksum of a column, or 0 if its library does not give its entries."""
     try:
-        return _crc(_rows(column))
+        fields = zip_longest(*(list(_stable(row)) for row in _rows(column)))
+        return _crc(list(map(_without_root, fields)))
     except Exception:
         return 0
 
 
 def _rows(column: Any) -> list[Any]:
-    """Return the stable parts of some entries of a column."""
+    """Return some entries of a column."""
     places = list(range(0, len(column), 1 + len(column) // NUM_ROWS))
     if not places or not _is_table(column):
-        return [_stable(column[place]) for place in places]
+        return [column[place] for place in places]
     if hasattr(column, "iloc"):
-        return list(map(_stable, column.iloc[places].to_numpy().tolist()))
+        return list(column.iloc[places].to_numpy().tolist())
     if hasattr(column, "column_name"):
         column = column.source.select_columns(column.column_name)
-    return list(map(_stable, column.with_format("arrow")[places].to_pylist()))  # nothing is decoded
+    return list(column.with_format("arrow")[places].to_pylist())  # nothing is decoded
 
 
-def _stable(value: Any, depth: int = _MAX_DEPTH) -> Any:
-    """Return the parts of an entry that are equal on every machine, as plain values."""
+def _stable(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
+    """Yield the strings and the rounded numbers in an entry."""
     if type(value) is Tensor and (value.dim() == 0 or _is_column(value)) and not value.is_meta:
         flat = value.detach().flatten()
         value = flat[:: 1 + len(flat) // _NUM_ITEMS].tolist()
     elif isinstance(value, (numpy.ndarray, numpy.generic)):
         value = numpy.asarray(value).flat[:: 1 + value.size // _NUM_ITEMS].tolist()
     if isinstance(value, (str, PurePath)):
-        return str(value).rpartition("/")[2].partition("?")[0]  # a URL may end with a signature
-    if isinstance(value, float):
-        return value > 0, math.frexp(value)[1]
-    if isinstance(value, (dict, list, tuple)) and depth:
-        items = dict.values(value) if isinstance(value, dict) else value
-        return [_stable(item, depth - 1) for item in islice(items, _NUM_ITEMS)]
-    return int(value) if isinstance(value, int) else None
+        yield str(value).partition("?")[0]  # a URL may end with a signature
+    elif isinstance(value, float):
+        yield value > 0, math.frexp(value)[1]
+    elif isinstance(value, int) and not isinstance(value, bool):
+        yield int(value)
+    elif isinstance(value, (dict, list, tuple)) and depth:
+        for item in islice(dict.values(value) if isinstance(value, dict) else value, _NUM_ITEMS):
+            yield from _stable(item, depth - 1)
+
+
+def _without_root(values: Sequence[Any]) -> list[Any]:
+    """Return the values without the directory that all strings among them begin with."""
+    texts = [its for its in values if type(its) is str]
+    start = os.path.commonprefix(texts).rfind("/") + 1  # noqa: RUF071  not all of them are paths
+    return [its[start:] if type(its) is str else its for its in values]
 
 
 def _crc(plain: Any) -> int:

@@ -63,15 +63,35 @@ class Preloading(Wrapper):
 
 class Threaded(Wrapper):
     def __iter__(self):
-        ready: queue.Queue[Any] = queue.Queue()
+        ready: queue.Queue[Any] = queue.Queue(1)
 
         def read() -> None:
             for batch in self.loader:
                 ready.put(batch)
             ready.put(None)
 
-        threading.Thread(target=read).start()
-        return iter(ready.get, None)
+        thread = threading.Thread(target=read, daemon=True)
+        thread.start()
+        try:
+            yield from iter(ready.get, None)
+        finally:
+            thread.join()
+
+
+class Resetting(Wrapper):
+    """Is its own iterator, and begins again after it has ended."""
+
+    _batches: Any = None
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        self._batches = self._batches or iter(self.loader)
+        if (batch := next(self._batches, None)) is None:
+            self._batches = None
+            raise StopIteration
+        return batch
 
 
 LOADERS = {
@@ -79,6 +99,7 @@ LOADERS = {
     "two batches ahead": lambda: Wrapper(DataLoader(Noisy(), 2), depth=2),
     "two wrappers": lambda: Wrapper(Wrapper(DataLoader(Noisy(), 2)), depth=0),
     "an iterator with a worker": lambda: Preloading(DataLoader(Noisy(), 2, num_workers=1)),
+    "an iterator that resets itself": lambda: Resetting(DataLoader(Noisy(), 2)),
     "a thread": lambda: Threaded(DataLoader(Noisy(), 2, num_workers=1)),
 }
 

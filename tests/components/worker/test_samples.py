@@ -20,8 +20,10 @@ class Files(Dataset):
     """Keeps its list in a reader, as libraries do. No sample may be loaded."""
 
     def __init__(self, order: Any, root: str = "/data", cache: Any = None) -> None:
-        self.reader = SimpleNamespace(samples=[(Path(root, f"{its}.png"), 0) for its in order])
-        self.cache = cache
+        self.reader = SimpleNamespace(
+            samples=[(Path(root, str(its), "image.png"), 0) for its in order]
+        )
+        self.cache, self.is_decoded = cache, [root.endswith("2")] * len(order)
 
     def __len__(self) -> int:
         return len(self.reader.samples)
