@@ -47,7 +47,8 @@ def test_no_program_is_left_out() -> None:
     """The tests of this file and of frameworks/test_pages.py run exactly these programs."""
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
-        "digits", "exact", "fsdp", "grpo", "hf_trainer", "lightning_trainer", "mesh_demo", "stream",
+        "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
+        "lightning_trainer", "mesh_demo", "sft_lora", "stream",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
@@ -58,8 +59,8 @@ def test_no_program_is_left_out() -> None:
         for block in blocks_of(str(page), "python")
         if block.endswith("\nmain()\n")
     } == {
-        "accelerate", "diloco", "huggingface-trainer", "lightning", "parallel", "quick-start",
-        "script",
+        "accelerate", "diloco", "fabric", "huggingface-trainer", "hydra", "lightning", "parallel",
+        "quick-start", "script",
     }  # fmt: skip
 
 
