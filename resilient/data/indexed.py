@@ -333,6 +333,11 @@ class Indexed:
             if says:
                 say(str(error))
 
+    def use_worker_init_fn(self, worker_init_fn: Callable[[int], object] | None) -> None:
+        """Let the next data workers begin with this function."""
+        if self._workers is not None:
+            self._workers.options["worker_init_fn"] = worker_init_fn
+
     def _random_at(self, position: Position) -> _Random:
         """Return the random state with which a pass begins, or continues after a fault.
 

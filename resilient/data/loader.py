@@ -39,8 +39,9 @@ _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _OTHER_SAMPLES = "data has other samples or another order"
 
 SAME_DATA = (
-    "To get the same data in every process, sort lists of files, and give a random split or random "
-    "data a fixed seed"
+    "To get the same data in each call, sort lists of files, give a random split or random data a "
+    "fixed seed, and shuffle no global list in place. An attribute of the data set is not compared "
+    'if its name contains "cache"'
 )
 
 
@@ -271,6 +272,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
         """Yield the remaining global batches of the epoch. Each request commits the last step."""
+        if isinstance(self.source, Indexed):  # Lightning sets it after the loader is created
+            self.source.use_worker_init_fn(self.worker_init_fn)
         while self._hooks.ask() and not self.is_at_end:
             position = Position(self._hooks.epoch, self._num_taken)
             batch = self._batch_at(position)

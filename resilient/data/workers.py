@@ -31,7 +31,7 @@ from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import get_worker_info
+from torch.utils.data import DataLoader, get_worker_info
 
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
@@ -379,6 +379,13 @@ class Loader:
             number, data, generators = ForkingPickler.loads(next(self._stream))
         assert number == request.number
         return data, generators
+
+
+def skip_first_draw(loader: DataLoader) -> None:
+    """Keep a loader with persistent data workers from drawing their seed from the global generator,
+    because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
+    if loader.persistent_workers and loader.generator is None:
+        loader.generator = torch.Generator()
 
 
 def _identity(microbatch: Any) -> Any:

@@ -4,8 +4,9 @@
 gets the order of this sampler instead, and moves its batches to the device. Nothing here imports
 Fabric, which exists under two names.
 
-Private names of Fabric that are used here: `_setup_dataloader`, `_timeout` of the strategy, and the
-wrappers `_FabricModule`, `_FabricOptimizer` and `_FabricDataLoader`.
+Private names of Fabric that are used here: `_setup_dataloader`, `_auto_add_worker_init_fn`,
+`_timeout` of the strategy, and the wrappers `_FabricModule`, `_FabricOptimizer` and
+`_FabricDataLoader`.
 """
 
 from __future__ import annotations
@@ -79,6 +80,7 @@ def _adapt(package: Any) -> None:
     ) -> Any:
         if not isinstance(loader, JobLoader):
             return set_up(fabric, loader, use_distributed_sampler, move_to_device)
+        package.utilities.data._auto_add_worker_init_fn(loader, fabric.global_rank)
         if isinstance(loader.source, Indexed):
             loader.source.follow(functools.partial(_order, loader, use_distributed_sampler))
         device = loader.device = fabric.device if move_to_device else None  # type: ignore[attr-defined]

@@ -31,6 +31,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.data.loader import FrameworkLoader, Normalization
+from resilient.data.workers import skip_first_draw
 from resilient.errors import ConfigError
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import ScriptAttributes, by_class
@@ -163,9 +164,11 @@ class HuggingFaceAdapter(TrainerCallback):
         self._resume: Any = None  # the argument `resume_from_checkpoint`
         self._first_epoch = self._num_epochs_begun = 0
         self._continues = job.step > 0  # until the trainer has come to the step
+        self._has_evaluated = False  # before the restored step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = trainer.train
         self._make_loader = trainer.get_train_dataloader
+        self._make_eval_loader = trainer.get_eval_dataloader
         self._training_step = trainer.training_step
         self._backward = trainer.accelerator.backward
         self._run_epoch = trainer._run_epoch
@@ -173,6 +176,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._begin_epoch = trainer.callback_handler.on_epoch_begin
         trainer.train = self.train
         trainer.get_train_dataloader = self.get_train_dataloader
+        trainer.get_eval_dataloader = self.get_eval_dataloader
         trainer.training_step = self.training_step
         trainer.accelerator.backward = self.backward
         trainer.get_resumed_dataloader = _skip_first_batches  # since transformers 5.25
@@ -237,6 +241,14 @@ class HuggingFaceAdapter(TrainerCallback):
             self._loader.mask = _without_labels
         return self._loader
 
+    def get_eval_dataloader(self, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `Trainer.get_eval_dataloader`, which keeps a loader with persistent workers."""
+        loader = self._make_eval_loader(*args, **kwargs)
+        plain = getattr(loader, "base_dataloader", loader)
+        if self._has_evaluated and isinstance(plain, torch.utils.data.DataLoader):
+            skip_first_draw(plain)
+        return loader
+
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Protect everything. The trainer has made its optimizer and its scheduler by now."""
         trainer = self._trainer
@@ -259,6 +271,8 @@ class HuggingFaceAdapter(TrainerCallback):
             objects["reference"] = trainer.ref_model
         self._job.show_total(state.max_steps)
         self._job.protect(objects)
+        keys = (key for entry in trainer.state.log_history for key in entry)
+        self._has_evaluated = self._continues and any(key.startswith("eval_") for key in keys)
         self._follow_other_data()
         self._first_epoch = self._job.num_epochs
 

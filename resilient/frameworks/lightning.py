@@ -22,6 +22,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
+from resilient.data.workers import skip_first_draw
 from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes, by_class
@@ -208,6 +209,7 @@ class LightningAdapter:
         timeouts.note(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
         keep_versions(job, trainer)
         self._is_after_fault = job.step > 0
+        self._has_sanity_check = bool(trainer.num_sanity_val_steps)
         if self._is_after_fault:
             trainer.num_sanity_val_steps = 0
 
@@ -225,6 +227,10 @@ class LightningAdapter:
     def process_dataloader(self, dataloader: Any) -> Any:
         """Replaces `Strategy.process_dataloader`. The trainer calls it for each of its loaders."""
         if not self._trainer.training:
+            validated = self._trainer.fit_loop.epoch_loop.val_loop.batch_progress.total.ready
+            has_drawn = self._is_after_fault and (self._has_sanity_check or validated)
+            if has_drawn and self._trainer.validating and isinstance(dataloader, DataLoader):
+                skip_first_draw(dataloader)
             return self._process(dataloader)
         if self._loader is not None or not isinstance(dataloader, DataLoader):
             raise ConfigError(

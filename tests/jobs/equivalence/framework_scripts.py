@@ -11,7 +11,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
-from tests.jobs.equivalence.scripts import RANDOM
+from tests.jobs.equivalence.scripts import RANDOM, Noisy
 from tests.jobs.equivalence.table import row
 
 # ------------------------------------------------------------ Accelerate
@@ -76,7 +76,7 @@ class WithLoss(nn.Module):
         self.net = net(*middle)
 
     def forward(self, batch):
-        return {"loss": loss_of(self.net, batch)}
+        return {"loss": loss_of(self.net, batch) if self.training else torch.zeros(())}
 
 
 class InOrder(IterableDataset):
@@ -85,7 +85,7 @@ class InOrder(IterableDataset):
         return (points[index] for index in range(len(points)))
 
 
-def fit_with_trainer(job, model, data, **options):
+def fit_with_trainer(job, model, data, held_out=None, **options):
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as directory:
@@ -101,7 +101,9 @@ def fit_with_trainer(job, model, data, **options):
             use_cpu=True,
             **options,
         )
-        trainer = Trainer(model, arguments, lambda items: {"batch": default_collate(items)}, data)
+        trainer = Trainer(
+            model, arguments, lambda items: {"batch": default_collate(items)}, data, held_out
+        )
         job.adapt(trainer)
         trainer.train()
     return {"model": model, "optimizer": trainer.optimizer, "steps": trainer.state.global_step}
@@ -120,7 +122,10 @@ def trainer_with_accumulation_and_padding(job):
 
 @row("rank=1,step=14,at=optimizer", needs=TRAINER, differs_on_fewer=RANDOM)
 def trainer_with_dropout_and_buffers(job):
-    return fit_with_trainer(job, WithLoss(nn.BatchNorm1d(8), nn.Dropout(0.3)), Points())
+    """The loader of the evaluation draws a seed only before the kill, which the dropout shows."""
+    model = WithLoss(nn.BatchNorm1d(8), nn.Dropout(0.3))
+    workers = {"dataloader_num_workers": 1, "dataloader_persistent_workers": True}
+    return fit_with_trainer(job, model, Noisy(), Points(8), eval_strategy="epoch", **workers)
 
 
 @row("rank=0,step=15", needs=TRAINER)
@@ -133,7 +138,7 @@ def trainer_with_a_stream(job):
 LIGHTNING = ("lightning",)
 
 
-def fit_with_lightning(job, model, loader, *, thaws_in=0, strategy="ddp", **options):
+def fit_with_lightning(job, model, *loaders, thaws_in=0, strategy="ddp", **options):
     """Train with a schedule over all steps. The first layer is frozen before epoch `thaws_in`."""
     import lightning
 
@@ -148,6 +153,9 @@ def fit_with_lightning(job, model, loader, *, thaws_in=0, strategy="ddp", **opti
 
         def training_step(self, batch, index):
             return loss_of(self.net, batch)
+
+        def validation_step(self, batch, index):
+            pass
 
         def configure_optimizers(self):
             optimizer = torch.optim.AdamW([p for p in self.parameters() if p.requires_grad], 0.01)
@@ -167,7 +175,7 @@ def fit_with_lightning(job, model, loader, *, thaws_in=0, strategy="ddp", **opti
         **options,
     )
     job.adapt(trainer)
-    trainer.fit(Module(), loader)
+    trainer.fit(Module(), *loaders)
     return {"model": model, "optimizer": trainer.optimizers[0], "steps": trainer.global_step}
 
 
@@ -185,8 +193,14 @@ def lightning_with_accumulation_and_clipping(job):
 
 @row("rank=0,step=14,at=optimizer", needs=LIGHTNING, differs_on_fewer=RANDOM)
 def lightning_with_dropout_and_buffers(job):
+    """Lightning seeds the data worker. The loader of the validation draws its seed only once."""
+    import lightning
+
+    lightning.seed_everything(3, workers=True, verbose=False)
     model = net(nn.BatchNorm1d(8), nn.Dropout(0.3))
-    return fit_with_lightning(job, model, DataLoader(Points(), 4, shuffle=True))
+    loader = DataLoader(Noisy(), 4, shuffle=True, num_workers=1)
+    held_out = DataLoader(Points(8), 4, num_workers=1, persistent_workers=True)
+    return fit_with_lightning(job, model, loader, held_out)
 
 
 @row("rank=1,step=16", needs=LIGHTNING)
