@@ -50,11 +50,12 @@ def extend_wait(draft: DecisionDraft) -> None:
     state, wait = draft.state, draft.state.wait
     if wait is None or wait.kind is not WaitKind.WORKERS or not draft.expired:
         return
-    if stalls.is_debugged(draft):
-        draft.set(wait=replace(wait, until_s=state.generation.debugged_until_s))
+    timeout_s = worker_timeout_s(state)
+    if stalls.is_debugged(draft, within_s=timeout_s):  # it gets the whole time after the debugger
+        draft.set(wait=replace(wait, until_s=state.generation.debugged_until_s + timeout_s))
         draft.why("a worker is in a debugger")
     elif _has_no_limit(draft):
-        draft.set(wait=replace(wait, until_s=draft.now_s + worker_timeout_s(state)))
+        draft.set(wait=replace(wait, until_s=draft.now_s + timeout_s))
         draft.why("no standby node can take the ranks of the late workers")
 
 
@@ -70,15 +71,16 @@ def _has_no_limit(draft: DecisionDraft) -> bool:
 
 
 def note_still(draft: DecisionDraft, event: ev.WorkersStill) -> None:
-    """Spare the workers that are in a debugger, and replace those that are stopped."""
-    state = draft.state
-    if not state.waits_for(WaitKind.WORKERS):
-        return
+    """Spare the workers that are in a debugger, and replace those that are stopped.
+
+    A debugger also counts before the job waits for workers, because the time limit of that wait
+    can pass before the node repeats its report.
+    """
     starting = set(draft.living(Status.STARTING))
-    if starting.intersection(event.debugged):  # it gets the whole time after the debugger
-        until_s = draft.now_s + stalls.VALID_S + worker_timeout_s(state)
-        draft.set_generation(debugged_until_s=until_s)
-    if stopped := starting.intersection(event.stopped):
+    if starting.intersection(event.debugged):
+        stalls.note_debugger(draft)
+    stopped = starting.intersection(event.stopped)
+    if stopped and draft.state.waits_for(WaitKind.WORKERS):
         counted = stopped.intersection(with_slots(draft))
         kill_late(draft, sorted(counted), STOPPED)
         draft.kill(sorted(stopped - counted), STOPPED)

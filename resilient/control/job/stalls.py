@@ -19,7 +19,7 @@ def note(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
     if not draft.state.is_current(event.generation):
         return None
     if draft.bits(event.debugged):
-        draft.set_generation(debugged_until_s=draft.now_s + VALID_S)
+        note_debugger(draft)
     if not event.waiting:
         return None
     if draft.now_s >= draft.state.generation.waiting_until_s:
@@ -31,7 +31,13 @@ def note(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
     return ev.WorkersHung(event.generation, event.waiting, event.step, event.age_s, text)
 
 
-def is_debugged(draft: DecisionDraft) -> bool:
-    """Return whether a rank is in a debugger, so that the job must wait for it. A job that was
-    asked to stop does not."""
-    return draft.state.drain is None and draft.now_s < draft.state.generation.debugged_until_s
+def note_debugger(draft: DecisionDraft) -> None:
+    """Note that a worker is in a debugger now."""
+    draft.set_generation(debugged_until_s=draft.now_s + VALID_S)
+
+
+def is_debugged(draft: DecisionDraft, within_s: float = 0.0) -> bool:
+    """Return whether a worker is in a debugger, or was within that time, so that the job must wait
+    for it. A job that was asked to stop does not."""
+    state = draft.state
+    return state.drain is None and draft.now_s < state.generation.debugged_until_s + within_s
