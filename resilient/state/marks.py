@@ -6,10 +6,13 @@ cannot load a lazy mapping, for example. It does not wait for a device.
 
 from __future__ import annotations
 
+import logging
 import math
 import random
+import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent.futures import Executor, Future
 from contextlib import suppress
 from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
@@ -34,8 +37,25 @@ NUM_SAMPLED = 64
 NUM_OPENED = 8
 """The number of objects that are looked into, if a container has more than `NUM_SAMPLED`."""
 
-OPAQUE = (type, ModuleType, FunctionType, MethodType, nn.Module, Optimizer, DataLoader)
+_OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
+_FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
+
+OPAQUE = (
+    type,
+    ModuleType,
+    FunctionType,
+    MethodType,
+    nn.Module,
+    Optimizer,
+    DataLoader,
+    *_OF_A_PROCESS,
+)
 """Types of objects that are not looked into. Only their identity counts."""
+
+
+def is_of_process(value: Any) -> bool:
+    """Return whether an object serves only the process that has created it, and so is no state."""
+    return issubclass(type(value), _OF_A_PROCESS) or type(value).__module__ in _FABRICS
 
 
 def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4) -> Any:

@@ -48,7 +48,7 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
 
     for name, value in objects.items():
         for path, part in _in_attributes(name, value) if isinstance(value, nn.Module) else ():
-            inner = [its for its in attributes_of(part).values() if isinstance(its, nn.Module)]
+            inner = filter(_has_state, attributes_of(part).values())
             is_holder = any(not covered.issuperset(_ids_of_state(unwrap(its))) for its in inner)
             if is_holder or issubclass(type(part), _LIFTED):
                 add(path, part)
@@ -66,6 +66,14 @@ def _in_attributes(name: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
             is_object = is_plain_object(part) or isinstance(part, Optimizer)
             if is_object and not key.startswith("_") and "cache" not in key:
                 yield f"{prefix}.{key}".replace(".", SEPARATOR), part
+
+
+def _has_state(value: Any) -> bool:
+    """Return whether this is a module with tensors or metrics, unlike most loss functions."""
+    if not isinstance(value, nn.Module):
+        return False
+    has_metric = any(hasattr(type(part), "metric_state") for part in value.modules())
+    return has_metric or bool([*value.parameters(), *value.buffers()])
 
 
 def _ids_of_state(value: Any) -> list[int]:

@@ -20,7 +20,15 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
-from resilient.state.marks import ATOMS, MAX_COMPARED, attributes_of, items_of, mark_of
+from resilient.state.aliases import NO_ALIASES, Aliases
+from resilient.state.marks import (
+    ATOMS,
+    MAX_COMPARED,
+    attributes_of,
+    is_of_process,
+    items_of,
+    mark_of,
+)
 from resilient.state.values import (
     Converter,
     dump,
@@ -81,7 +89,7 @@ def has_state_dict(value: Any) -> bool:
     return owner is value or not isinstance(owner, nn.Module) or not is_plain_object(value)
 
 
-def fields_of(name: str, value: Any, is_foreign: Callable[[Any], bool]) -> Fields:
+def fields_of(name: str, value: Any, is_foreign: Callable[[Any], bool], aliases: Aliases) -> Fields:
     """Return the fields of an object that is neither a module nor an optimizer.
 
     Args:
@@ -111,7 +119,7 @@ def fields_of(name: str, value: Any, is_foreign: Callable[[Any], bool]) -> Field
                 f"{name}.{attribute} is an iterator, whose position cannot be read: give "
                 f"{type(value).__name__} the methods state_dict() and load_state_dict()"
             )
-    return _PlainObject(value, is_foreign)
+    return _PlainObject(value, is_foreign, aliases)
 
 
 class _Declared(Fields):
@@ -183,12 +191,13 @@ class Attributes(Fields):
         owner: Any,
         is_wanted: Callable[[str, Any], bool] = lambda name, value: True,
         is_foreign: Callable[[Any], bool] = lambda value: False,
+        aliases: Aliases = NO_ALIASES,
     ) -> None:
         self._owner, self._is_wanted, self._is_foreign = owner, is_wanted, is_foreign
         self._first = self.objects()
         self._marks = {name: self._mark_of(value) for name, value in self._first.items()}
         self._changed: set[str] = set()
-        self._converter = Converter(is_foreign)
+        self._converter = Converter(is_foreign, aliases)
         self._converter.set_anchor("first", self._first.items())
         self._first_content: dict[str, bytes] = {}  # unless it is large, or cannot be kept
         for name, value in self._first.items():
@@ -228,8 +237,10 @@ class _PlainObject(Fields):
     """An object without `state_dict()`. Its small attributes are one field, because they are valid
     only together."""
 
-    def __init__(self, owner: Any, is_foreign: Callable[[Any], bool]) -> None:
-        self._attributes = Attributes(owner, is_foreign=is_foreign)
+    def __init__(self, owner: Any, is_foreign: Callable[[Any], bool], aliases: Aliases) -> None:
+        self._attributes = Attributes(
+            owner, lambda name, value: not is_of_process(value), is_foreign, aliases
+        )
 
     def objects(self) -> dict[str, Any]:
         return self._attributes.objects()

@@ -26,7 +26,7 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from operator import is_
@@ -628,6 +628,7 @@ class Protected:
             CheckpointMissing: the code has written to tensors, although it did not the first time.
                 The next generation gets them from elsewhere, and expects these writes.
         """
+        self._follow_modules()
         live, registry = self._live, self._registry
         if live is None or registry is None:
             return
@@ -791,7 +792,9 @@ class Protected:
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.begin_batches()  # an epoch may have no batches
         if self._num_commits < FIRST_STEPS or self._registry.is_outdated():
-            self._look_again()
+            # A script may merge its adapters after the training, or assign its best weights.
+            with suppress(ConfigError) if self.is_returning else nullcontext():
+                self._look_again()
         self._num_commits += 1
         snapshot = self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
         if self._result is not None:
@@ -888,8 +891,14 @@ class Protected:
         """Return whether this process has the state of a step."""
         return self._live is not None and self._live.step == step and self._live.is_intact()
 
+    def _follow_modules(self) -> None:
+        """Find the parts of the modules that the script has replaced since the last commit."""
+        if self._registry is not None and self._registry.has_new_parts():
+            with suppress(ConfigError):  # the next commit refuses this, if the training goes on
+                self._look_again()
+
     def _look_again(self) -> None:
-        """Also protect the buffers and the parameter groups that were created after `protect()`.
+        """Also protect the parts and the parameter groups that were created after `protect()`.
 
         Raises:
             ConfigError: the script has made a change that a restore could not repeat.
@@ -899,8 +908,7 @@ class Protected:
         fresh = ProtectedObjects(
             old.objects, sharded=old.is_sharded, of_some=old.of_some, before=old
         )
-        if not self.is_returning:  # a script may merge its adapters after the training
-            fresh.check_same_parameters(old)
+        fresh.check_same_parameters(old)
         if (
             old.is_outdated()
             or fresh.parameters.keys() != old.parameters.keys()
@@ -992,6 +1000,7 @@ class Protected:
         live = self._live
         if live is None or self._registry is None:
             return
+        self._follow_modules()
         has_result = self._result is not None and self.is_returning
         of_rank, state = self.rank_state.read(), None
         record = of_rank[0][0]
@@ -1053,6 +1062,7 @@ class Protected:
             is_sure: everything so far belongs to the training. Otherwise a result that was set
                 aside before stays, if other weights have replaced it since.
         """
+        self._follow_modules()
         live, registry = self._live, self._registry
         if self.checkpoint_directory is None or live is None or registry is None:
             return

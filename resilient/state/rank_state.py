@@ -37,14 +37,17 @@ import msgspec
 import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ipc.page import Page
 from resilient.ipc.peer_page import RecordSender
+from resilient.state.aliases import Aliases, storage_of
 from resilient.state.buffers import PREFIX, ModuleBuffers
 from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import checksum
 from resilient.state.gather import gather
+from resilient.state.marks import is_of_process
 from resilient.state.objects import (
     MAX_SMALL_BYTES,
     Fields,
@@ -57,7 +60,6 @@ from resilient.state.owners import object_of
 from resilient.state.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
 from resilient.state.values import Converter, dump, load
-from resilient.torch_private.interception import plain_storage
 
 MAX_NAMED = 10
 """The largest number of values or ranks that one line lists."""
@@ -253,24 +255,31 @@ class RankState:
         """
         self._rank, self._layout, self._generation = rank, layout, generation
         others = list(others)
-        ids, storages = set(map(id, others)), {_storage_of(its) for its in others} - {0}
+        ids, storages = set(map(id, others)), {storage_of(its) for its in others} - {0}
 
         def is_foreign(value: Any) -> bool:
             is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
-            return is_own or id(value) in ids or _storage_of(value) in storages
+            is_restored = _is_or_wraps(value, ids) or storage_of(value) in storages
+            return is_own or is_restored or is_of_process(value)
 
         # A reference to another protected object is no state of the object that has it.
         given = set(map(id, objects.values()))
+        aliases = Aliases(objects)
         self._objects = {
             name: ModuleSettings(its)
             if isinstance(its, nn.Module)
-            else fields_of(name, its, lambda value: id(value) in given or is_foreign(value))
+            else fields_of(
+                name, its, lambda value: id(value) in given or is_foreign(value), aliases
+            )
             for name, its in objects.items()
         }
         for name, its in objects.items():
             if isinstance(its, nn.Module) and self._random is not None:  # else they are equal
                 self._objects[PREFIX + name] = ModuleBuffers(its)
-        self._converter = Converter(is_foreign)
+        copied = [
+            k for k, its in self._objects.items() if isinstance(its, (StateDict, ModuleBuffers))
+        ]
+        self._converter = Converter(is_foreign, aliases, copied)
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
@@ -883,10 +892,16 @@ def _without_buffers(values: Values) -> Values:
     return {key: data for key, data in values.items() if not key.startswith(PREFIX)}
 
 
-def _storage_of(value: Any) -> int:
-    """Return the id of the storage of a plain tensor, or 0. Its address changes in `take_over`."""
-    storage = plain_storage(value)
-    return 0 if storage is None else id(storage)
+def _is_or_wraps(value: Any, ids: set[int]) -> bool:
+    """Return whether a value has one of these ids, or only wraps such modules or an optimizer."""
+    if id(value) in ids:
+        return True
+    inner: list[Any] = []
+    if issubclass(type(value), nn.Module):
+        inner = [*value.parameters(recurse=False), *value.buffers(recurse=False), *value.children()]
+    elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
+        inner = [value.optimizer]
+    return bool(inner) and all(_is_or_wraps(its, ids) for its in inner)
 
 
 def _listed(items: Iterable[Any]) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from itertools import chain, repeat
+from itertools import chain, compress, repeat
 from operator import is_not, methodcaller
 from typing import Any, NamedTuple
 
@@ -98,7 +98,8 @@ class ProtectedObjects:
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._buffers: list[_Buffer] = []
-        self._tensor_dicts: list[Any] = []  # of all submodules
+        self._parameter_dicts: list[Any] = []  # of all submodules
+        self._buffer_dicts: list[Any] = []
         self._child_dicts: list[Any] = []
         self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
         self._others: list[tuple[str, Any]] = []
@@ -113,7 +114,7 @@ class ProtectedObjects:
                 self._add_other(name, value, before)
         # An optimizer restores the parameters that it trains.
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
-        self._parts = self._read_parts()
+        self._parts, self._in_modules = self._read_parts(), _values_in(self._parameter_dicts)
         self._check_groups()
         self._name_trained()
 
@@ -135,14 +136,24 @@ class ProtectedObjects:
     def is_outdated(self) -> bool:
         """Return whether an optimizer has other groups now, or a module has other parts."""
         has_new_groups = any(entry.has_new_groups() for entry in self._entries.values())
-        return has_new_groups or self._read_parts() != self._parts
+        return has_new_groups or self.has_new_parts()
+
+    def has_new_parts(self) -> bool:
+        """Return whether a module has other parameters, other children or more buffers now.
+
+        This runs in each step, so only the parameters that differ are looked at in Python. FSDP2
+        also exchanges a shard for its gathered form, but that one is not on the same mesh.
+        """
+        old, new = self._in_modules, _values_in(self._parameter_dicts)
+        if len(old) != len(new) or self._read_parts() != self._parts:
+            return True
+        exchanged = compress(zip(old, new, strict=True), map(is_not, old, new))
+        return any(_mesh_of(before) == _mesh_of(now) for before, now in exchanged)
 
     def _read_parts(self) -> tuple[int, list[tuple[str, nn.Module]]]:
-        """Return the number of tensors in all modules, and their children. This runs in each step,
-        so it has no loop in Python. FSDP2 exchanges the parameters, so they are only counted."""
-        tensors = chain.from_iterable(map(methodcaller("values"), filter(None, self._tensor_dicts)))
+        """Return the number of buffers in all modules, and their children."""
         children = chain.from_iterable(map(methodcaller("items"), filter(None, self._child_dicts)))
-        return sum(map(is_not, tensors, repeat(None))), list(children)
+        return sum(map(is_not, _values_in(self._buffer_dicts), repeat(None))), list(children)
 
     # ------------------------------------------------------------ registering
 
@@ -173,7 +184,8 @@ class ProtectedObjects:
     def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
         is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
         parameters, children = module_dicts(owner)
-        self._tensor_dicts += [parameters, module_buffers(owner)]
+        self._parameter_dicts.append(parameters)
+        self._buffer_dicts.append(module_buffers(owner))
         self._child_dicts.append(children)
         for attribute, buffer in module_buffers(owner).items():
             if buffer is None or id(buffer) in self._claimed:
@@ -282,12 +294,18 @@ class ProtectedObjects:
             {(key, its.dtype, its.shape) for key, its in registry.parameters.items()}
             for registry in (before, self)
         )
-        if changed := sorted(key for key, _, _ in old ^ new):
-            raise ConfigError(
-                f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
-                "cannot repeat: build the whole model before job.protect(), and freeze the parts "
-                "that train later"
-            )
+        if not (changed := sorted(key for key, _, _ in old ^ new)):
+            return
+        for key, param in before.parameters.items() if old < new else ():
+            if self._names.get(id(param)) in changed:  # only its optimizer still has it
+                raise ConfigError(
+                    f"{key} was replaced after job.protect(), but an optimizer was built with the "
+                    "old tensor, which a recovery cannot repeat: copy the new values into it"
+                )
+        raise ConfigError(
+            f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
+            "cannot repeat: create all parameters before job.protect()"
+        )
 
     def _check(self, tensor: Tensor, key: str) -> None:
         check_tensor(tensor, key)
@@ -590,6 +608,14 @@ class ProtectedObjects:
             owner.register_buffer(attribute, None)
             return _Buffer(key, owner, attribute)
         return None
+
+
+def _values_in(dicts: Iterable[Any]) -> list[Any]:
+    return list(chain.from_iterable(map(methodcaller("values"), filter(None, dicts))))
+
+
+def _mesh_of(tensor: Tensor | None) -> Any:
+    return getattr(tensor, "device_mesh", None)
 
 
 def _state_dict_names(

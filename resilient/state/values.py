@@ -26,9 +26,11 @@ import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
+from resilient.state.aliases import NO_ALIASES, Aliases
 from resilient.state.encoding import decode, encode, node_of_tensor, pack, tensor_of_node, unpack
 from resilient.state.marks import ATOMS, MAX_COMPARED, OPAQUE, attributes_of
 from resilient.state.snapshot import on_device
@@ -52,9 +54,16 @@ class Converter:
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
+        copied: the paths below which an alias is kept with its content, unless it is a key.
     """
 
-    def __init__(self, is_foreign: Callable[[Any], bool] = lambda value: False) -> None:
+    def __init__(
+        self,
+        is_foreign: Callable[[Any], bool] = lambda value: False,
+        aliases: Aliases = NO_ALIASES,
+        copied: Iterable[str] = (),
+    ) -> None:
+        self._aliases, self._copied = aliases, tuple(f"{path}." for path in copied)
         self.learns = True
         self.is_foreign = is_foreign
         self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
@@ -70,12 +79,16 @@ class Converter:
             found[path] = value
             if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
                 self._name_of(type(value), path)
-            if not self.is_foreign(value) and len(parts := parts_of(value)) <= MAX_COMPARED:
+            if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_COMPARED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
 
         for path, value in values:
             note(path, value, 0)
+
+    def _parts_of(self, value: Any) -> dict[Any, Any]:
+        parts = parts_of(value)
+        return self._aliases.name_keys(parts) if isinstance(value, dict) else parts
 
     def to_plain(self, value: Any, path: str, depth: int = 0) -> Any:
         """Return the value with a tagged dict in place of each object. Tensors are not copied.
@@ -88,6 +101,11 @@ class Converter:
         if depth > MAX_DEPTH:
             raise ConfigError(f"{path} contains itself: protect its parts instead")
         anchor = next((name for name, its in self._anchors.items() if its.get(path) is value), None)
+        # A restore can come before the script has reached a later anchor.
+        is_from_set_up = anchor == next(iter(self._anchors), "")
+        alias = None if is_from_set_up else self._aliases.name_of(value)
+        if alias and not f"{path}.".startswith(self._copied):
+            return {_KIND: "alias", "name": alias}
         if anchor is None:
             return self._content(value, path, depth, is_anchored=False)
         if self.is_foreign(value):
@@ -97,7 +115,8 @@ class Converter:
 
     def _content(self, value: Any, path: str, depth: int, *, is_anchored: bool) -> Any:
         kind = type(value)
-        if isinstance(value, (nn.Module, Optimizer)):
+        is_new_scheduler = isinstance(value, LRScheduler) and not is_anchored
+        if isinstance(value, (nn.Module, Optimizer)) or is_new_scheduler:
             raise ConfigError(
                 f"{path} is a {kind.__name__} inside another object: create it before "
                 "job.protect(), pass it under a name of its own, and leave it in its place"
@@ -110,7 +129,7 @@ class Converter:
             return {_KIND: self._name_of(kind, path), "value": value.name}
         if kind in (list, tuple, deque) and ATOMS.issuperset(map(type, value)):
             return value
-        parts = parts_of(value)
+        parts = self._parts_of(value)
         if not ATOMS.issuperset(map(type, parts.values())):
             parts = {k: self.to_plain(its, f"{path}.{k}", depth + 1) for k, its in parts.items()}
         if kind is deque:
@@ -147,13 +166,17 @@ class Converter:
         if not isinstance(value, dict):
             return value
         if _KIND not in value:
-            for key, item in value.items():
-                value[key] = self.from_plain(item, f"{path}.{key}")
-            return value
+            parts = {
+                self._aliases.find(key): self.from_plain(item, f"{path}.{key}")
+                for key, item in value.items()
+            }
+            return fill(value, parts)
         name, saved = value[_KIND], self.from_plain(value.get("value"), path)
         if name == "anchored":
             there = self._anchors.get(value["anchor"], {}).get(path)
             return fill(there, saved) if "value" in value else there
+        if name == "alias":
+            return self._aliases.find(value["name"])
         if name == "generator":
             return _make_generator(*saved)
         if name == "path":

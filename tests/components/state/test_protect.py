@@ -757,6 +757,29 @@ def test_groups_that_change_without_growing(change):
     assert trained(Run(protected, two_layers, ResumePoint.in_memory(5, (0,)))) == trained(run)
 
 
+def assign_twice_the_weights(module):
+    module.load_state_dict({key: 2 * its for key, its in module.state_dict().items()}, assign=True)
+
+
+@pytest.mark.parametrize("is_in_section", [False, True])
+def test_a_parameter_that_is_replaced_comes_back(is_in_section):
+    run = Run(protected := Protected(), two_layers)
+    for step in range(1, 5):
+        protected.commit(step)
+    if is_in_section:
+        protected.begin_section()
+        assign_twice_the_weights(run.model["b"])
+        protected.prepare_section()
+        protected.end_section()
+    else:
+        assign_twice_the_weights(run.model["b"])
+        protected.commit(5)
+    (held,) = protected.state_copies()
+    point = ResumePoint.in_memory(held.step, (0,))
+    point = msgspec.structs.replace(point, num_sections=held.num_sections)
+    assert_same(Run(protected, two_layers, point).model.state_dict(), run.model.state_dict())
+
+
 class OwnFormat(torch.optim.SGD):
     def state_dict(self):
         return super().state_dict()
@@ -777,6 +800,7 @@ def train_a_new_layer(run):
         (torch.optim.SGD, train_a_stranger, "a parameter of shape (3,) that no protected module"),
         (torch.optim.SGD, train_a_new_layer, "model.c.bias was added"),
         (torch.optim.SGD, lambda run: run.model.update({"c": nn.Linear(2, 2)}), "model.c.bias was"),
+        (torch.optim.SGD, lambda run: assign_twice_the_weights(run.model), "a.weight was replaced"),
         (OwnFormat, exchange_a_parameter, "the parameter groups of optimizer have changed"),
     ],
 )
@@ -812,6 +836,7 @@ class WithHelpers(nn.Linear):
         super().__init__(1, 1)
         self.optimizer = torch.optim.SGD(self.parameters())
         self.average, self.options = Forwarding(nn.Linear(1, 1)), SimpleNamespace(owner=self)
+        self.options.criterion = nn.MSELoss()
 
 
 def test_what_is_found_in_the_attributes_of_a_module():

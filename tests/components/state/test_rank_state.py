@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import argparse
 import enum
+import logging
 import random
 import select
 import socket
 from collections import Counter, defaultdict, deque, namedtuple
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -216,6 +218,40 @@ def test_an_object_that_outlives_the_call_forgets_the_interrupted_step():
     meter.best, model.p = 2.0, 0.5
     state.detach(resets=True)
     assert (vars(meter), model.p) == ({"total": 0.0, "values": []}, 0.1)
+
+
+def test_a_saver_keeps_the_logger_and_the_threads_of_its_own_process():
+    def make():
+        saver = Meter()
+        saver.log, saver.pool, saver.saving = logging.Logger("saver"), ThreadPoolExecutor(1), None
+        saver.values.append(saver.log)
+        return saver
+
+    def save(saver):
+        saver.log.addHandler(logging.StreamHandler())
+        saver.saving = saver.pool.submit(saver.values.append, "best.pt")
+        saver.pool.shutdown()
+
+    _, new = restored(make, save)
+    assert new.values == [new.log, "best.pt"] and new.saving is None and not new.log.handlers
+
+
+def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():
+    def make():
+        model, owner = nn.BatchNorm1d(2), Meter()
+        owner.sums = {model.weight: 0}
+        return model, owner, attached({"model": model, "x": owner}, others=model.parameters())
+
+    model, old, before = make()
+    old.sums.update({model.weight: 1, id(model.bias): 2})
+    old.values = [model.weight, model.bias.data, model.running_mean.detach(), model.running_var]
+    model.running_var = torch.zeros(2)  # the old tensor is no alias any more
+    model, new, after = make()
+    after.restore(committed(before), before.by_step[5])
+    for tensor in model.state_dict().values():
+        tensor.fill_(7)
+    assert new.sums == {model.weight: 1, id(model.bias): 2} and new.values[0] is model.weight
+    assert [its[0].item() for its in new.values] == [7, 7, 7, 1]
 
 
 def iterating():

@@ -460,6 +460,51 @@ class Best:
         self.weights = state["weights"]
 
 
+def fit_with_assigned_weights(job, wrap):
+    """The teacher gets new parameters before each epoch, and the average after each step."""
+
+    def approach(module):
+        pairs = zip(module.state_dict().items(), model.state_dict().values(), strict=True)
+        module.load_state_dict({key: own.lerp(its, 0.5) for (key, own), its in pairs}, assign=True)
+
+    model, teacher, average = (wrap(net()) for _ in range(3))
+    optimizer, loader = adam(model), job.loader(Points(), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader, teacher=teacher, average=average)
+    for _ in job.epochs(NUM_EPOCHS):
+        approach(teacher)
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            approach(average)
+    return {"model": model, "teacher": teacher, "average": average}
+
+
+@row("rank=0,step=14", is_stopped=True)
+def assigned_weights(job):
+    return fit_with_assigned_weights(job, DDP)
+
+
+@row("rank=1,step=14", is_stopped=True)
+def assigned_shards(job):
+    return fit_with_assigned_weights(job, sharded)
+
+
+@row("rank=0,step=14", is_stopped=True)
+def average_with_aliases(job):
+    model, average = DDP(net()), SimpleNamespace(pairs={})
+    optimizer, loader = adam(model), job.loader(Points(), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader, average=average)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            for param in model.parameters():
+                mean, live = average.pairs.setdefault(param, (param.data.clone(), param.data))
+                mean.lerp_(live, 0.1)
+    means = [mean.flatten() for mean, _ in average.pairs.values()]
+    return {"model": model, "average": torch.cat(means)}
+
+
 def fit_with_owners(job, model, *, size, average=None):
     """Only rank 0 has most objects, and only the last of three ranks has the counter."""
     optimizer, loader = adam(model), job.loader(Points(), 4)
