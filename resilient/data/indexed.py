@@ -23,7 +23,7 @@ import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.prefetch import Prefetcher, ReadAhead
+from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
 from resilient.data.workers import Loader, Loading, LoadRequest, WorkerRandom
@@ -389,15 +389,23 @@ class Indexed:
             self._keep(_Random(workers))
         else:
             ahead = self._read_ahead(self._prefetcher, current, request.number)
-            data, workers = ahead.take()
+            try:
+                data, workers = ahead.take()
+            except TooFewBatches:  # the pass continues near its end
+                ahead = self._read_ahead(self._prefetcher, current, request.number, is_filled=True)
+                data, workers = ahead.take()
             self._keep(_Random(workers, ahead.generators))
         self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
         return data
 
     def _read_ahead(
-        self, prefetcher: Prefetcher, current: _Pass, first: int
+        self, prefetcher: Prefetcher, current: _Pass, first: int, *, is_filled: bool = False
     ) -> ReadAhead[WorkerRandom | None]:
-        """Return the pass through the prefetcher that continues with the request of this number."""
+        """Return the pass through the prefetcher that continues with the request of this number.
+
+        Args:
+            is_filled: the prefetcher may read as many batches at its start as a whole pass has.
+        """
 
         def loads(workers: WorkerRandom | None) -> Iterator[tuple[Any, WorkerRandom | None]]:
             for request in current.requests(first):
@@ -407,7 +415,8 @@ class Indexed:
         if self._ahead is None or self._next_number != first:
             self._end_reading_ahead()
             workers, earlier = self._random
-            self._ahead = ReadAhead(prefetcher, loads(workers), len(self) - first, earlier)
+            length, num_fillers = len(self) - first, first if is_filled else 0
+            self._ahead = ReadAhead(prefetcher, loads(workers), length, earlier, num_fillers)
         self._next_number = first + 1
         return self._ahead
 

@@ -463,7 +463,8 @@ def _class_of(loader: DataLoader) -> type[DataLoader]:
     if type(loader).__iter__ is not kind.__iter__:
         raise ConfigError(
             f"job.loader() takes the place of this {type(loader).__name__}: pass its data set and "
-            "its arguments"
+            "its arguments. If its __iter__ changes or prefetches the batches, move this to an "
+            "object around a plain DataLoader, and pass that object"
         )
     return kind
 

@@ -13,20 +13,22 @@ the last batches of an epoch can get other numbers after a fault.
 
 from __future__ import annotations
 
+import copy
 import threading
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, Generic, TypeVar
 
 from torch.utils.data import DataLoader, Dataset
 
+from resilient.data.sampling import parts_of
 from resilient.errors import ConfigError
 from resilient.state.marks import attributes_of
 from resilient.state.rng import Generators, RandomState
-from resilient.state.values import is_plain_object
+from resilient.state.values import is_generator, is_plain_object
 
 Tag = TypeVar("Tag")
 
@@ -51,7 +53,8 @@ class Prefetcher:
         """Return the prefetcher if the value is an iterable with a DataLoader in an attribute.
 
         Raises:
-            ConfigError: it has several DataLoaders, or another length than its DataLoader.
+            ConfigError: it has several DataLoaders, another length than its DataLoader, or state
+                that a recovery would lose.
         """
         places = list(_places_of_loaders(value, _MAX_DEPTH))
         if len(places) > 1:
@@ -66,15 +69,40 @@ class Prefetcher:
         with suppress(TypeError):  # either one may have no length
             if len(value) != len(found.plain):
                 raise found.mistake()
+        found._check_has_no_state()
         return found
 
+    def _check_has_no_state(self) -> None:
+        if type(self._owner).__name__ == "_FabricDataLoader":
+            raise ConfigError(
+                "a loader of Fabric counts the epochs itself, which a recovery could not repeat: "
+                "change the order of the calls to fabric.setup_dataloaders(job.loader(...))"
+            )
+        for name, part in attributes_of(self.iterable).items():
+            if is_generator(part) and part is not self.plain.generator:
+                raise ConfigError(
+                    f"the generator {type(self.iterable).__name__}.{name} would begin again after "
+                    "a fault: remove it, and let the prefetcher draw from the global generators"
+                )
+
     def over(self, batches: Iterator[Any], length: int) -> Generator[Any, None, None]:
-        """Yield the results of the wrapper for these batches, of which there are `length`."""
-        setattr(self._owner, self._attribute, _Feed(self, batches, length))
+        """Yield the results of the wrapper for these batches, of which there are `length`.
+
+        Raises:
+            ConfigError: the wrapper sets the epoch of its sampler. The order is drawn before it
+                begins, and its count of the epochs would begin again after a fault.
+        """
+        setattr(self._owner, self._attribute, feed := _Feed(self, batches, length))
         try:
-            yield from self.iterable
+            yield from takewhile(lambda _: not feed.sets_epoch, self.iterable)
         finally:
+            feed.end_watch()
             setattr(self._owner, self._attribute, self.plain)
+            if feed.sets_epoch:  # this also explains an error that the empty feed has caused
+                raise ConfigError(
+                    f"{type(self.iterable).__name__} calls set_epoch() of its sampler, which a "
+                    "recovery could not repeat: move this call to the loop over the epochs"
+                )
 
     def apply(self, data: Any) -> Any:
         """Return the result of the wrapper for one batch. Nothing is read ahead."""
@@ -87,8 +115,8 @@ class Prefetcher:
         """Return the error for a wrapper that is no prefetcher."""
         return ConfigError(
             f"job.loader() takes this {type(self.iterable).__name__} for a prefetcher, but it does "
-            "not make exactly one batch of each batch of its DataLoader in each pass. Pass the "
-            "DataLoader itself and do this work in the loop, or write an IterableDataset"
+            "not read its DataLoader anew in each __iter__, and make exactly one batch of each "
+            "batch. Change this, or pass the DataLoader itself and do this work in the loop"
         )
 
 
@@ -105,15 +133,33 @@ def _places_of_loaders(value: Any, depth: int) -> Iterator[tuple[Any, str]]:
 
 
 class _Feed:
-    """Takes the place of the DataLoader in a prefetcher for one pass."""
+    """Takes the place of the DataLoader in a prefetcher for one pass.
+
+    Attributes:
+        sets_epoch: the prefetcher has called `set_epoch` of a sampler before it began to read. It
+            then gets no batch, because an error in its thread would leave the loop waiting.
+    """
 
     def __init__(self, prefetcher: Prefetcher, batches: Iterator[Any], length: int) -> None:
         self._prefetcher, self._unread, self._length = prefetcher, [batches], length
+        self.sets_epoch, plain = False, prefetcher.plain
+        sampler = plain.sampler if plain.batch_sampler is None else plain.batch_sampler
+        parts = (its for its in parts_of(sampler, plain.dataset) if hasattr(type(its), "set_epoch"))
+        attributes = (getattr(its, "__dict__", {}) for its in parts)
+        self._watched = [its for its in attributes if "set_epoch" not in its]
+        for its in self._watched:
+            its["set_epoch"] = lambda *args, **kwargs: setattr(self, "sets_epoch", True)
+
+    def end_watch(self) -> None:
+        """Give the samplers their own `set_epoch` back."""
+        while self._watched:
+            self._watched.pop().pop("set_epoch", None)
 
     def __iter__(self) -> Iterator[Any]:
+        self.end_watch()
         if not self._unread:
             raise self._prefetcher.mistake()
-        return self._unread.pop()
+        return iter(()) if self.sets_epoch else self._unread.pop()
 
     def __len__(self) -> int:
         return self._length
@@ -141,6 +187,10 @@ class WithPrefetcher:
             setattr(self.prefetcher.iterable, name, value)  # type: ignore[union-attr]
 
 
+class TooFewBatches(RuntimeError):
+    """A prefetcher has failed at its start, because it needs more batches than are left."""
+
+
 @dataclass
 class _Fetched(Generic[Tag]):
     """A batch that is in the prefetcher.
@@ -159,6 +209,8 @@ class ReadAhead(Generic[Tag]):
     Args:
         loads: yields each remaining batch with a tag. There are `length` of them.
         earlier: the last result of `generators` before the first of these batches was taken.
+        num_fillers: up to this many copies of the last batch follow it, if the prefetcher reads
+            them at its start. Their results are never taken.
     """
 
     def __init__(
@@ -167,7 +219,10 @@ class ReadAhead(Generic[Tag]):
         loads: Iterator[tuple[Any, Tag]],
         length: int,
         earlier: Iterable[Generators],
+        num_fillers: int = 0,
     ) -> None:
+        self._length, self._num_fillers = length, num_fillers
+        self._filler: Any = None
         self._prefetcher, self._loads = prefetcher, loads
         self._results = prefetcher.over(self._feed(), length)
         self._fetched: deque[_Fetched[Tag]] = deque()
@@ -190,10 +245,17 @@ class ReadAhead(Generic[Tag]):
 
         Raises:
             ConfigError: the prefetcher has dropped or added a batch.
+            TooFewBatches: the pass needs fillers.
         """
         try:
             data = next(self._results, _END)
+        except RuntimeError as error:
+            if isinstance(error.__cause__, StopIteration) and self._num_left == self._length:
+                name = type(self._prefetcher.iterable).__name__
+                raise TooFewBatches(f"{name} reads more batches than its loader has") from error
+            raise
         finally:
+            self._num_fillers, self._filler = 0, None
             self._earlier.clear()
             self._end_draws()
         if data is _END or not self._fetched:
@@ -234,12 +296,17 @@ class ReadAhead(Generic[Tag]):
         try:
             data, tag = next(self._loads)
         except StopIteration:
-            return _END
+            if not (self._num_fillers and is_in_turn):
+                return _END
+            self._num_fillers, self._resumed = self._num_fillers - 1, before  # undo its draws
+            return copy.deepcopy(self._filler)
         except BaseException as error:
             if is_in_turn:
                 raise
             self._error = error  # the end of its thread would leave the prefetcher waiting
             return _END
+        if self._num_fillers:
+            self._filler = copy.deepcopy(data)
         self._fetched.append(fetched := _Fetched(tag, Generators()))
         if is_in_turn:
             self._drawing = fetched, before

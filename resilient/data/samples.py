@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice, zip_longest
+from itertools import filterfalse, islice, zip_longest
 from pathlib import PurePath
 from typing import Any
 
@@ -93,7 +93,7 @@ def _look_into(dataset: Any) -> tuple[int, list[Any]]:
     for _ in range(_MAX_DEPTH):
         deeper = []
         for part in parts:
-            if _is_column(part) and len(part) == length:
+            if _is_column(part) and (len(part) == length or _has_more_indices(part, length)):
                 columns.append(_of_column(part))
             elif isinstance(part, Dataset) or _is_table(part):
                 inner.append(part)
@@ -101,6 +101,13 @@ def _look_into(dataset: Any) -> tuple[int, list[Any]]:
                 deeper += _parts(part)
         parts = deeper
     return _crc(columns), inner
+
+
+def _has_more_indices(column: Any, length: int) -> bool:
+    """Return whether this may be an order of all data, of which the data set uses a part."""
+    if not 0 < length < len(column) or _is_table(column) or getattr(column, "ndim", 1) != 1:
+        return False
+    return "int" in str(column.dtype) if hasattr(column, "dtype") else type(column[0]) is int
 
 
 def _parts(value: Any) -> list[Any]:
@@ -129,10 +136,17 @@ def _is_table(value: Any) -> bool:
 def _of_column(column: Any) -> int:
     """Return the checksum of a column, or 0 if its library does not give its entries."""
     try:
-        fields = zip_longest(*(list(_stable(row)) for row in _rows(column)))
-        return _crc(list(map(_without_root, fields)))
+        rows = [list(_stable(row)) for row in _rows(column)]
+        # A path has no common directory with another string that has the same place in its entry.
+        paths = zip_longest(*(filter(_is_path, row) for row in rows))
+        others = zip_longest(*(filterfalse(_is_path, row) for row in rows))
+        return _crc(list(map(_without_root, [*paths, *others])))
     except Exception:
         return 0
+
+
+def _is_path(value: Any) -> bool:
+    return type(value) is str and "/" in value
 
 
 def _rows(column: Any) -> list[Any]:

@@ -70,7 +70,7 @@ class Shuffler:
 
     def __init__(self, sampler: Any, batch_size: int | None, dataset: Any) -> None:
         self._sampler, self._batch_size, self._dataset = sampler, batch_size, dataset
-        self.parts = list(_parts_of(sampler, dataset))
+        self.parts = list(parts_of(sampler, dataset))
         self._placed = [part for part in reversed(self.parts) if _place_of(part)]
         self.is_whole = not self._placed
         self.is_even = batch_size is not None and all(
@@ -262,14 +262,14 @@ class Shuffler:
 _REPEATABLE = (BatchSampler, DistributedSampler, EpochSampler, SequentialSampler)
 
 
-def _parts_of(sampler: Any, dataset: Any) -> Iterator[Any]:
+def parts_of(sampler: Any, dataset: Any) -> Iterator[Any]:
     """Yield a sampler and the samplers in it."""
     yield sampler
     for name in _INNER:
         inner = getattr(sampler, "__dict__", {}).get(name)
         is_data = inner is dataset or (name == "dataset" and not hasattr(inner, "_sampler"))
         if inner is not None and not is_data:
-            yield from _parts_of(inner, dataset)
+            yield from parts_of(inner, dataset)
 
 
 def _place_of(part: Any) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from typing import Any
 import numpy
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.state.rng import RandomState, set_seed
@@ -94,7 +94,20 @@ class Resetting(Wrapper):
         return batch
 
 
+class Priming(Wrapper):
+    """Fails if it cannot fill its queue at the start."""
+
+    def __iter__(self):
+        batches = (batch + torch.rand(()) for batch in self.loader)
+        ready = [next(batches) for _ in range(3)]
+        for batch in batches:
+            ready.append(batch)
+            yield ready.pop(0)
+        yield from ready
+
+
 LOADERS = {
+    "a queue that must be full": lambda: Priming(DataLoader(Noisy(), 2, num_workers=1)),
     "persistent workers": lambda: DataLoader(Noisy(), 2, num_workers=2, persistent_workers=True),
     "two batches ahead": lambda: Wrapper(DataLoader(Noisy(), 2), depth=2),
     "two wrappers": lambda: Wrapper(Wrapper(DataLoader(Noisy(), 2)), depth=0),
@@ -197,6 +210,26 @@ def test_a_wrapper_that_changes_the_number_of_batches_is_refused(batches_of):
 
     with pytest.raises(ConfigError, match="this Other for a prefetcher"):
         list(make_loader(Other(DataLoader(range(8), 2)), None))
+
+
+@pytest.mark.parametrize("kind", [Wrapper, Preloading, Threaded])
+def test_only_the_loop_may_set_the_epoch_of_the_sampler(kind):
+    class Other(kind):
+        def __iter__(self):
+            self.loader.sampler.set_epoch(0)
+            return super().__iter__()
+
+    plain = DataLoader(range(8), 2, sampler=(sampler := DistributedSampler(range(8), 1, 0)))
+    with pytest.raises(ConfigError, match="Other calls set_epoch"):
+        next(iter(make_loader(Other(plain), None)))
+    sampler.set_epoch(3)
+    batches = list(make_loader(kind(plain), None))
+    assert torch.cat(batches).long().tolist() == list(sampler) and sampler.epoch == 3
+
+
+def test_a_prefetcher_with_its_own_generator_is_refused_at_once():
+    with pytest.raises(ConfigError, match=r"the generator Wrapper\.depth would begin again"):
+        make_loader(Wrapper(DataLoader(range(8)), torch.Generator()), None)
 
 
 def test_a_wrapper_of_another_length_or_of_several_loaders_is_refused_at_once():

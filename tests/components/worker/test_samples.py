@@ -32,10 +32,17 @@ class Files(Dataset):
         raise AssertionError("a sample was loaded")
 
 
+class FirstPart(Files):
+    def __init__(self, order: Any) -> None:
+        super().__init__(range(800))
+        self.order = numpy.array(order)
+
+
 VALUES = torch.randn(1000, 3, generator=torch.Generator().manual_seed(0))
 KINDS = {
     "files": lambda order: {"dataset": Files(order)},
     "a subset": lambda order: {"dataset": Subset(Files(range(1000)), order[:800])},
+    "a part of an order": lambda order: {"dataset": FirstPart(order)},
     "joined data": lambda order: {"dataset": ConcatDataset([Files(range(9)), Files(order)])},
     "tensors": lambda order: {"dataset": TensorDataset(VALUES[order])},
     "an array": lambda order: {"dataset": VALUES.numpy()[order]},
@@ -65,6 +72,17 @@ def test_what_differs_between_machines_or_changes_with_use_is_no_other_data():
     make_loader(survivor, 4).load_state_dict(state)
     state = make_loader(VALUES, 4).state_dict()
     make_loader(VALUES * (1 + 1e-6), 4).load_state_dict(state)
+
+
+def test_files_may_move_although_their_entries_have_different_forms():
+    def loader(root: str) -> Any:
+        entries = [
+            (["tag"] * (its % 3), f"{root}/{its}.jpg", f"{root}/{its}.png" if its % 5 else "")
+            for its in range(100)
+        ]
+        return make_loader(entries, 4)
+
+    loader("/scratch/2").load_state_dict(loader("/scratch/1").state_dict())
 
 
 def test_a_set_up_that_shuffles_a_surviving_data_set_once_more_is_noticed():

@@ -156,6 +156,8 @@ def check_refusals(out: str) -> None:
         with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
             callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
             job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
+        with pytest.raises(resilient.ConfigError, match="a loader of Fabric counts the epochs"):
+            job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])))
         sys.modules["transformers"].__version__ = "4.57.0"
         with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):
             job.adapt(trainer)
