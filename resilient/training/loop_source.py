@@ -153,7 +153,7 @@ def _holds_from_now_on(node: ast.stmt, loop: Loop) -> bool:
 
 def only_logged(function: ast.FunctionDef) -> Names:
     """Return the variables of a function whose values reach nothing but a log."""
-    flows = list(_flows(function.body))
+    flows = list(_flows(function.body, _self_contained(function)))
     used = frozenset[str]().union(*(sources for targets, sources in flows if not targets))
     while new := [its for targets, its in flows if targets & used and not its <= used]:
         used = used.union(*new)
@@ -161,9 +161,20 @@ def only_logged(function: ast.FunctionDef) -> Names:
     return stored(*function.body) - used - {name for its in shared for name in its.names}
 
 
-def _flows(statements: Sequence[ast.stmt]) -> Iterator[tuple[Names, Names]]:
+def _self_contained(function: ast.FunctionDef) -> Names:
+    """Return the variables whose objects are built from no other variable, as a meter is. The
+    `update` of any other object may change what it was built from, such as an optimizer."""
+    found, others = set[str](), set(stored(function.args))
+    for node in ast.walk(function):
+        if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value is not None:
+            called = (its.func for its in ast.walk(node.value) if isinstance(its, ast.Call))
+            (others if _read(node.value) - _read(*called) else found).update(stored(node))
+    return frozenset(found - others)
+
+
+def _flows(statements: Sequence[ast.stmt], meters: Names) -> Iterator[tuple[Names, Names]]:
     """Yield the variables into which each statement puts values, and those that it reads. Without
-    the former, the statement may have any effect."""
+    the former, the statement may have any effect. `meters` is a result of `_self_contained`."""
     for node in statements:
         blocks = [getattr(node, name, []) for name in ("body", "orelse", "finalbody")]
         if _is_log(node):
@@ -176,9 +187,9 @@ def _flows(statements: Sequence[ast.stmt]) -> Iterator[tuple[Names, Names]]:
                 frozenset(),
                 _read(*(n for n in ast.iter_child_nodes(node) if isinstance(n, heads))),
             )
-            yield from _flows(inner)
+            yield from _flows(inner, meters)
         else:
-            yield _targets(node), _read(node)
+            yield _targets(node, meters), _read(node)
 
 
 def _is_log(node: ast.stmt) -> bool:
@@ -188,13 +199,14 @@ def _is_log(node: ast.stmt) -> bool:
     return is_call and bool(_LOGS.search(ast.unparse(node.value.func)))  # type: ignore[attr-defined]
 
 
-def _targets(node: ast.stmt) -> Names:
+def _targets(node: ast.stmt, meters: Names) -> Names:
     """Return the variables that a statement sets or adds to, if it does nothing else."""
     calls = [its.func for its in ast.walk(node) if isinstance(its, ast.Call)]
     targets = stored(node) if isinstance(node, (ast.Assign, ast.AugAssign)) else frozenset()
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         owner, _, method = ast.unparse(calls.pop(0)).partition(".")
-        targets = frozenset([owner] if method in ("append", "update") else [])
+        only_adds = method == "append" or (method == "update" and owner in meters)
+        targets = frozenset([owner] if only_adds else [])
     others = (ast.Attribute, ast.Subscript)
     sets_others = any(isinstance(n, others) and type(n.ctx) is ast.Store for n in ast.walk(node))
     is_pure = all(ast.unparse(its).rpartition(".")[2] in _PURE_CALLS for its in calls)

@@ -127,6 +127,27 @@ def test_clocks_logs_and_counters_that_follow_the_job_are_not_named(capfd):
     assert names_in(text) == ["rate"] and len(text.splitlines()) == 1
 
 
+class Warmup:
+    def __init__(self, groups):
+        self.update = lambda count: groups[0].update(lr=count / 100)
+
+
+def warms_up(job, loader, protect, step, model, groups):
+    schedule = Warmup(groups)
+    count, shown = 0, {}
+    protect()
+    for _ in job.epochs(2):
+        for x in loader:
+            step(x)
+            count += 1
+            schedule.update(count)
+            shown.update({count: len(x)})
+
+
+def test_an_update_is_no_log_if_it_can_reach_the_training(capfd):
+    assert names_in(said_by(capfd, warms_up)) == ["count", "schedule"]
+
+
 def forgets_its_state(job, loader, protect, step, model, groups):
     stats = resilient.State(best=math.inf)
     protect()
