@@ -121,11 +121,12 @@ class SavedModels:
                 if is_made_up or before["directory"] == directory:
                     places[name] = before | {"has_history": True}
                     continue
-            found = callback._fs.ls(directory, False) if callback._fs.exists(directory) else []
+            depth = 1 + (callback.filename or "").count("/")
+            found = callback._fs.find(directory, maxdepth=depth, withdirs=True)
             places[name] = {
                 "directory": directory,
                 "root": self._root(),
-                "older": sorted(map(os.path.basename, found)),
+                "older": sorted(set(map(os.path.basename, found))),
                 "has_history": has_history,
             }
         return places

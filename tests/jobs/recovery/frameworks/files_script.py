@@ -10,6 +10,7 @@ import argparse
 import os
 import signal
 from pathlib import Path
+from types import SimpleNamespace
 
 import script_parts
 import torch
@@ -79,7 +80,9 @@ def with_lightning(job: resilient.Job) -> dict:
 
     kind = L.pytorch.callbacks.ModelCheckpoint
     best = kind(monitor="distance", save_top_k=2, save_last=True)
-    numbered = kind(ARGS.directory, "model", monitor="step", save_top_k=-1, every_n_train_steps=3)
+    numbered = kind(
+        ARGS.directory, "all/model", monitor="step", save_top_k=-1, every_n_train_steps=3
+    )
     sharded = L.pytorch.strategies.ModelParallelStrategy(job.world_size, 1)
     trainer = L.Trainer(
         accelerator="cpu", devices=job.world_size, strategy=sharded if ARGS.fsdp else "ddp",
@@ -108,8 +111,11 @@ def with_fabric(job: resilient.Job) -> dict:
     optimizer = fabric.setup_optimizers(torch.optim.AdamW(model.parameters(), lr=1e-2))
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 5, 0.5)
     loader = fabric.setup_dataloaders(job.loader(DATA, 4, shuffle=True, accumulate=1))
-    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
-    for _ in job.epochs(NUM_EPOCHS):
+    saver = SimpleNamespace(fabric=fabric, state={"model": model, "optimizer": optimizer})
+    job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, saver=saver)
+    for epoch in job.epochs(NUM_EPOCHS):
+        assert saver.state["model"] is model and saver.state.get("epoch", -1) == epoch - 1
+        saver.state["epoch"] = epoch
         for x, y in loader:
             inject(job, step := scheduler.last_epoch)
             loss = functional.cross_entropy(model(x), y)

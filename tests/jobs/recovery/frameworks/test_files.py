@@ -20,7 +20,7 @@ from tests.jobs.recovery.harness import final_state
 
 pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.cpu_only]
 
-OLDER = {"lightning": "project/model.ckpt", "accelerate": "project/checkpoints/checkpoint_99/a"}
+OLDER = {"lightning": "project/all/model.ckpt", "accelerate": "project/checkpoints/checkpoint_99/a"}
 """Files of another training, which are in the directory before the job begins."""
 
 
@@ -74,8 +74,8 @@ def test_kills_and_a_stop_change_neither_the_files_nor_the_model(launch, tmp_pat
 def test_a_later_start_saves_to_the_directory_that_the_script_names(launch, tmp_path):
     given, own = [f"--checkpoint-dir={tmp_path}/c"], ("lightning", f"--out={tmp_path}")
     finish(launch, "files", *own, "--stop-at=31", faults=given, code=75)
-    before = sorted(tmp_path.glob("project/*"))
+    before = sorted(tmp_path.glob("project/all/*"))
     run = finish(launch, "files", *own, "--directory=other", faults=given)
     assert re.search(r"dirpath is '\S*/other' and was '\S*/project'", run.stderr), run.text()
-    assert sorted(tmp_path.glob("project/*")) == before and len(before) == 10
-    assert len(list(tmp_path.glob("other/*.ckpt"))) == 2
+    assert sorted(tmp_path.glob("project/all/*")) == before and len(before) == 10
+    assert len(list(tmp_path.glob("other/all/*.ckpt"))) == 2
