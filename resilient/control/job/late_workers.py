@@ -91,5 +91,5 @@ def in_words(state: JobState) -> str:
     starting = state.roster.starting & ~state.roster.killed
     text = f"{describe(starting) if starting else 'new workers'} to reach the train function"
     if state.config.start_timeout_s is None and state.phase is Phase.FORMING:
-        text += ". This may take as long as with torchrun, and --start-timeout sets a limit"
+        text += ". This wait may last for ever, unless --start-timeout sets a limit"
     return text
