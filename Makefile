@@ -10,7 +10,7 @@ BIN  := $(VENV)/bin
 # The GPU tests need a CUDA build of torch. Without a GPU, the emulator is built into their environment.
 GPU_TORCH ?= 2.14.1
 HAS_GPU   := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
-GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)
+GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)$(if $(filter-out file,$(origin GPU_TORCH)),-torch-$(GPU_TORCH))
 
 # Each target shows its most expensive tests, and records the times of all in build/tests/TARGET.xml.
 RECORD = --costs=10 --junitxml=build/tests/$@.xml
@@ -114,7 +114,7 @@ bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs 
 	$(<D)/bin/python bench/ray_train.py
 
 clean: ## remove everything that these targets have created
-	rm -rf .venv $(addprefix .venv-,torch-* frameworks ray gpu emulator docs slurm kubernetes)
+	rm -rf .venv $(addprefix .venv-,torch-* frameworks ray gpu* emulator* docs slurm kubernetes)
 	rm -rf build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
