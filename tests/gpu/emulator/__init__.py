@@ -23,6 +23,8 @@ class Usage(ctypes.Structure):
         ("to_host_bytes", ctypes.c_int64),
         ("nccl_bytes", ctypes.c_int64),
         ("num_communicators", ctypes.c_int64),
+        ("num_splits", ctypes.c_int64),
+        ("registered_bytes", ctypes.c_int64),
     )
 
 

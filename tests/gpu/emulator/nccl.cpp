@@ -13,24 +13,29 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include <array>
 #include <cstring>
 #include <map>
 #include <random>
 #include <set>
+#include <span>
 #include <utility>
 #include <vector>
 
 #include "emulator.h"
 using namespace emulator;
 
-// A communicator is never freed, so that a late call of torch finds a state and does not crash.
+// A communicator is never freed. A late operation gets an error, as NCCL gives for a freed one.
 struct ncclComm {
   std::string id;
   int rank, size, gpu;
   std::vector<int> sockets = std::vector<int>(size, -1);  // by rank
-  std::atomic<bool> is_aborted, is_destroyed;
+  std::atomic<bool> is_aborted, is_revoked, is_ending, is_destroyed, has_lost_peer;
+  int num_children;
+  ncclComm* parent;  // while this one is split from it
   std::atomic<uint64_t> num_launched, num_done;
 
+  bool must_stop() const { return is_aborted || (parent && parent->is_aborted); }
   int neighbour(int distance) const { return (rank + size + distance) % size; }
 };
 
@@ -45,8 +50,10 @@ struct Message {
 };
 
 const char* last_error_text = "";
-// The messages between ncclGroupStart and ncclGroupEnd move together.
+// Nothing is launched between ncclGroupStart and ncclGroupEnd. The messages then move together.
 thread_local int group_depth;
+thread_local ncclResult_t group_error;
+thread_local std::vector<std::function<ncclResult_t()>> held_back;
 thread_local std::map<std::pair<ncclComm_t, cudaStream_t>, std::vector<Message>> grouped;
 
 // Moves as much of a message as its socket allows now. Returns whether anything has moved.
@@ -59,7 +66,8 @@ bool advance(ncclComm_t comm, Message& message) {
     message.data += moved;
     message.num_bytes -= moved;
   } else if (moved == 0 || errno != EAGAIN) {
-    close(std::exchange(fd, -1));  // as over NVLink, no error shows that the peer is gone
+    close(std::exchange(fd, -1));
+    comm->has_lost_peer = true;
   }
   return moved > 0;
 }
@@ -83,7 +91,7 @@ void exchange(ncclComm_t comm, std::vector<Message> messages) {
       has_moved |= advance(comm, message);
       waits.push_back({comm->sockets[message.peer], short(message.direction)});
     }
-    if (messages.empty() || (comm->is_aborted && !has_moved)) return;
+    if (messages.empty() || (comm->must_stop() && !has_moved)) return;
     if (!has_moved) poll(waits.data(), waits.size(), 1);
   }
 }
@@ -103,8 +111,19 @@ void wait_for_turn(ncclComm_t comm, uint64_t turn) {
   while (comm->num_done < turn && !is_context_lost()) usleep(100);
 }
 
+// Returns the error with which NCCL refuses an operation. It also fails the group of the operation.
+ncclResult_t check(ncclComm_t comm, int peer = 0) {
+  ncclResult_t error = !comm || comm->is_destroyed || peer >= comm->size ? ncclInvalidArgument
+                       : comm->is_revoked ? ncclInvalidUsage : ncclSuccess;
+  return error && group_depth ? group_error = error : error;
+}
+#define NEEDS_VALID(...) if (ncclResult_t error = check(__VA_ARGS__)) return error
+
 // The operations of a communicator run in the order of their launches, on whichever streams.
 ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, size_t num_bytes, Work work) {
+  NEEDS_VALID(comm);
+  if (group_depth)
+    return held_back.push_back(std::bind(launch, comm, stream, num_bytes, work)), ncclSuccess;
   uint64_t turn = comm->num_launched++;
   usage->nccl_bytes += num_bytes;
   cudaError_t error = enqueue(stream, [=] {
@@ -152,6 +171,7 @@ ncclResult_t reduce(const void* in, void* out, size_t total, size_t first, size_
 }
 
 ncclResult_t post(Message message, ncclComm_t comm, cudaStream_t stream) {
+  NEEDS_VALID(comm, message.peer);
   ncclGroupStart();
   grouped[{comm, stream}].push_back(message);
   return ncclGroupEnd();
@@ -171,10 +191,11 @@ void connect_ranks(ncclComm_t comm) {
   listen(listener, MAX_GPUS);
   for (int peer = 0; peer < comm->rank; peer++) {
     for (int num_tries = 1; (comm->sockets[peer] = open_socket(comm, peer, connect)) < 0;)
-      usleep(500 * num_tries++);
+      if (usleep(500 * num_tries++); comm->must_stop()) break;
     send(comm->sockets[peer], &comm->rank, sizeof(int), MSG_NOSIGNAL);
   }
-  for (int num_missing = comm->size - 1 - comm->rank, peer; num_missing > 0;) {
+  for (int num_missing = comm->size - 1 - comm->rank, peer; num_missing > 0 && !comm->must_stop();) {
+    if (pollfd wait{listener, POLLIN}; poll(&wait, 1, comm->parent ? 1 : -1) <= 0) continue;
     int fd = accept4(listener, nullptr, nullptr, SOCK_CLOEXEC);
     if (recv(fd, &peer, sizeof peer, MSG_WAITALL) != sizeof peer) continue;
     comm->sockets[peer] = fd;
@@ -183,13 +204,23 @@ void connect_ranks(ncclComm_t comm) {
   close(listener);
 }
 
+// NCCL reads each of its variables only once in a process.
+bool may_register() {
+  static bool may = setting("NCCL_LOCAL_REGISTER", 1);
+  return may;
+}
+
 // The caller gets the communicator only at the end, so nobody can abort its creation.
-ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank) {
+ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank, ncclComm_t parent = {}) {
   usage->num_communicators++;
+  may_register();
   auto* comm = new ncclComm{id, rank, size, current_gpu()};
+  comm->parent = parent;
   connect_ranks(comm);
   char gpu = comm->gpu;
   std::string gpus = gather(comm, &gpu, 1);
+  if (comm->must_stop()) return ncclInternalError;
+  comm->parent = nullptr;
   if (std::set(gpus.begin(), gpus.end()).size() < gpus.size())
     return last_error_text = "Duplicate GPU detected", ncclInvalidUsage;
   // NCCL has a runtime of its own, so torch learns of a full memory only from this text.
@@ -197,6 +228,11 @@ ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank) {
     return last_error_text = "Cuda failure 2 'out of memory'", ncclUnhandledCudaError;
   *created = comm;
   return ncclSuccess;
+}
+
+std::string next_child_id(ncclComm_t parent, int color) {
+  std::string path = parent->id + "/" + std::to_string(parent->num_children++) + "/";
+  return "emulated-nccl-" + std::to_string(std::hash<std::string>()(path + std::to_string(color)));
 }
 }  // namespace
 
@@ -213,13 +249,37 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
                                     ncclConfig_t*) {
   return create(comm, id.internal, size, rank);
 }
+// An abort of the parent ends the wait for its ranks.
+ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* comm, ncclConfig_t*) {
+  NEEDS_VALID(parent);
+  *comm = nullptr;
+  usage->num_splits++;
+  wait_for_turn(parent, parent->num_launched++);
+  std::array<int, 3> own{color, key, parent->rank};
+  std::string all = gather(parent, &own, sizeof own), id = next_child_id(parent, color);
+  parent->num_done++;
+  if (parent->is_aborted) return ncclInternalError;
+  if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
+  int size = 0, rank = 0;
+  for (auto& other : std::span((decltype(own)*)all.data(), parent->size))
+    if (other[0] == color) size++, rank += other < own;
+  return create(comm, id, size, rank, parent);
+}
+ncclResult_t ncclCommShrink(ncclComm_t parent, int* excluded, int num_excluded, ncclComm_t* comm,
+                            ncclConfig_t*, int flags) {
+  if (flags & NCCL_SHRINK_ABORT) parent->is_aborted = true;
+  int rank = parent->rank;
+  for (int other : std::span(excluded, num_excluded)) rank -= other < parent->rank;
+  return create(comm, next_child_id(parent, 0), parent->size - num_excluded, rank);
+}
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   wait_for_turn(comm, comm->num_launched);
   return is_context_lost() ? ncclUnhandledCudaError : ncclSuccess;
 }
 ncclResult_t ncclCommDestroy(ncclComm_t comm) {
+  if (comm->is_ending.exchange(true)) fputs("a communicator is freed twice\n", stderr), abort();
   ncclResult_t result = ncclCommFinalize(comm);
-  if (comm->is_destroyed.exchange(true)) return ncclInvalidArgument;
+  comm->is_destroyed = true;
   for (int& fd : comm->sockets) close(std::exchange(fd, -1));
   usage->used_bytes[comm->gpu] -= COMMUNICATOR_BYTES;
   return result;
@@ -229,8 +289,24 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   comm->is_aborted = true;
   return ncclCommDestroy(comm);
 }
-ncclResult_t ncclCommGetAsyncError(ncclComm_t, ncclResult_t* error) {
-  return *error = ncclSuccess;
+ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
+  comm->is_aborted = comm->is_revoked = true;
+  return ncclCommFinalize(comm);
+}
+// Over NVLink, no error shows that a peer is gone. Over a network, the kernel also goes on waiting.
+ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error) {
+  if (!comm) return ncclInvalidArgument;
+  bool is_noticed = comm->has_lost_peer && !comm->is_aborted && setting("EMULATOR_NETWORK", 0);
+  *error = is_noticed ? ncclRemoteError : ncclSuccess;
+  return ncclSuccess;
+}
+ncclResult_t ncclCommRegister(const ncclComm_t comm, void* data, size_t num_bytes, void** handle) {
+  *handle = may_register() ? data : nullptr;
+  if (*handle) usage->registered_bytes += num_bytes;
+  return ncclSuccess;
+}
+ncclResult_t ncclCommDeregister(const ncclComm_t comm, void*) {
+  return comm && !comm->is_destroyed ? ncclSuccess : ncclInvalidArgument;
 }
 ncclResult_t ncclCommCount(const ncclComm_t comm, int* size) {
   return *size = comm->size, ncclSuccess;
@@ -246,7 +322,12 @@ ncclResult_t ncclGroupStart() { return group_depth++, ncclSuccess; }
 ncclResult_t ncclGroupEnd() {
   if (group_depth == 0) return ncclInvalidUsage;
   if (--group_depth > 0) return ncclSuccess;
-  for (auto& [place, messages] : std::exchange(grouped, {})) {
+  auto collectives = std::exchange(held_back, {});
+  auto batches = std::exchange(grouped, {});
+  if (group_error) return std::exchange(group_error, ncclSuccess);
+  for (auto& launch_collective : collectives)
+    if (ncclResult_t error = launch_collective()) return error;
+  for (auto& [place, messages] : batches) {
     size_t num_bytes = 0;
     for (auto& message : messages) num_bytes += message.direction == SEND ? message.num_bytes : 0;
     auto work = std::bind(exchange, place.first, messages);
@@ -264,11 +345,21 @@ ncclResult_t ncclRecv(void* data, size_t count, ncclDataType_t type, int peer, n
 }
 ncclResult_t ncclAlltoAll(const void* in, void* out, size_t count, ncclDataType_t type,
                           ncclComm_t comm, cudaStream_t stream) {
+  NEEDS_VALID(comm);
   ncclGroupStart();
   for (size_t peer = 0, num_bytes = count * size_of(type); peer < size_t(comm->size); peer++) {
     ncclSend((char*)in + peer * num_bytes, count, type, peer, comm, stream);
     ncclRecv((char*)out + peer * num_bytes, count, type, peer, comm, stream);
   }
+  return ncclGroupEnd();
+}
+ncclResult_t ncclGather(const void* in, void* out, size_t count, ncclDataType_t type, int root,
+                        ncclComm_t comm, cudaStream_t stream) {
+  NEEDS_VALID(comm, root);
+  ncclGroupStart();
+  ncclSend(in, count, type, root, comm, stream);
+  for (int peer = 0; comm->rank == root && peer < comm->size; peer++)
+    ncclRecv((char*)out + peer * count * size_of(type), count, type, peer, comm, stream);
   return ncclGroupEnd();
 }
 ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType_t type,
@@ -277,10 +368,12 @@ ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType
 }
 ncclResult_t ncclReduce(const void* in, void* out, size_t count, ncclDataType_t type,
                         ncclRedOp_t op, int root, ncclComm_t comm, cudaStream_t stream) {
+  NEEDS_VALID(comm, root);
   return reduce(in, out, count, 0, root == comm->rank ? count : 0, type, op, comm, stream);
 }
 ncclResult_t ncclReduceScatter(const void* in, void* out, size_t count, ncclDataType_t type,
                                ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
+  NEEDS_VALID(comm);
   return reduce(in, out, count * comm->size, count * comm->rank, count, type, op, comm, stream);
 }
 ncclResult_t ncclAllGather(const void* in, void* out, size_t count, ncclDataType_t type,

@@ -17,7 +17,6 @@
 #include <mutex>
 #include <thread>
 #include <utility>
-#include <utility>
 #include <vector>
 
 #include "emulator.h"
@@ -444,6 +443,13 @@ cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph
 cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
   NEEDS_CONTEXT;
   for (const Work& work : *(cudaGraph_t)executable) run(stream, work);
+  return cudaSuccess;
+}
+// A graph is never freed, and so neither are the objects that it owns.
+cudaError_t cudaUserObjectCreate(cudaUserObject_t*, void*, cudaHostFn_t, unsigned, unsigned) {
+  return cudaSuccess;
+}
+cudaError_t cudaGraphRetainUserObject(cudaGraph_t, cudaUserObject_t, unsigned, unsigned) {
   return cudaSuccess;
 }
 cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
