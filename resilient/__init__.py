@@ -68,11 +68,25 @@ _MODULES = {
 """The module of each name that is imported when it is first used."""
 
 
+def _check_torch() -> None:
+    """End the script with one line, because the imports would fail with a traceback."""
+    from resilient.stderr import say
+    from resilient.torch_private.names import check_torch
+
+    try:
+        check_torch()
+    except ConfigError as error:
+        say(str(error))
+        raise SystemExit(2) from None
+
+
 def __dir__() -> list[str]:
     return __all__
 
 
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
+        if name not in ("Parallel", "launch"):  # the others import torch
+            _check_torch()
         return getattr(importlib.import_module(_MODULES[name]), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

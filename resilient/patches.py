@@ -61,6 +61,14 @@ def patch(owner: Any, name: str, wrap: Wrap, *, until: ExitStack | None = None) 
     return below
 
 
+def around(function: Callable[..., Any]) -> Wrap:
+    """Return a `wrap` for a function that takes the former one as its first argument.
+
+    The result is not bound like a method. So a class can take it only as a temporary patch.
+    """
+    return lambda below: functools.partial(function, below)
+
+
 class _Switch:
     """The temporary patch of one attribute. It lives as long as any of its stand-ins.
 
@@ -82,7 +90,7 @@ class _Switch:
             wrap, made = self.wrap, self.made
             if wrap is None:
                 return below(*args, **kwargs)
-            function = made.get(key) or made.setdefault(key, wrap(below))
+            function: Any = made.get(key) or made.setdefault(key, wrap(below))
             if self._num_stand_ins == 1:
                 return function(*args, **kwargs)
             thread = threading.get_ident()

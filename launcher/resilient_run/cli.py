@@ -33,7 +33,9 @@ from resilient.health import custom_checks, machine_file
 from resilient.health.link_verdicts import retry_s
 from resilient.ipc import injections
 from resilient.ipc.startup import Handover
+from resilient.patches import around, patch
 from resilient.stderr import one_line, write
+from resilient.torch_private.names import check_torch
 from resilient_run import slurm
 from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.network import addresses
@@ -142,12 +144,12 @@ def make_parser(*, shows_all: bool = False) -> argparse.ArgumentParser:
 
     parser = get_args_parser()
     parser.add_argument("--help-all", action="help")
-    parser.format_help = lambda: help_text(shows_all)  # type: ignore[method-assign]
-    parser.error = _one_line_error  # type: ignore[method-assign]
+    patch(parser, "format_help", lambda _: lambda: help_text(shows_all))
+    patch(parser, "error", lambda _: _one_line_error)
     # argparse refuses an ambiguous abbreviation even among the arguments of the script, such as
     # `train.py --checkpoint a.pt`. It accepts unknown options there, so treat it as one of these.
-    matches = parser._get_option_tuples
-    parser._get_option_tuples = lambda text: matches(text) if len(matches(text)) == 1 else []  # type: ignore[assignment, method-assign]
+    unique = around(lambda matches, text: matches(text) if len(matches(text)) == 1 else [])
+    patch(parser, "_get_option_tuples", unique)
     for option in OPTIONS:
         if option.name not in parser._option_string_actions:
             option.add_to(parser)
@@ -182,6 +184,7 @@ def parse(arguments: Sequence[str]) -> Options:
         ConfigError: the command line, the environment or the script has a mistake.
         SystemExit: the command line has --help or --help-all.
     """
+    check_torch()
     from resilient_run.options import read_values
 
     parser = make_parser(shows_all="--help-all" in arguments)

@@ -18,7 +18,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -28,6 +28,7 @@ import torch.distributed as dist
 from resilient.devices import nccl, timeouts
 from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
+from resilient.patches import around, patch
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
 from resilient.stderr import say
@@ -57,24 +58,24 @@ def made_already() -> Iterator[None]:
     The default group already exists when the train function begins, and ends with the generation.
     So these calls change no group, in whichever module the script has imported the functions.
     """
-    for names, name in _importers():
-        names[name] = _REPLACEMENTS[name]
-    try:
+    with ExitStack() as call:
+        for module in _known_importers("init_process_group"):
+            patch(module, "init_process_group", lambda _: note_timeout, until=call)
+        for module in _known_importers("destroy_process_group"):
+            patch(module, "destroy_process_group", around(_destroy_if_not_default), until=call)
         yield
-    finally:
-        for names, name in _importers():
-            names[name] = _TORCH_FUNCTIONS[name]
 
 
-@functools.cache  # the search would slow down each recovery
-def _importers() -> list[tuple[dict[str, Any], str]]:
-    """Return the module dictionaries that contain one of these functions, each with its name."""
-    return [
-        (names, name)
-        for module in list(sys.modules.values())
-        for name, value in _TORCH_FUNCTIONS.items()
-        if (names := getattr(module, "__dict__", {})).get(name) is value
-    ]
+def importers(name: str) -> list[Any]:
+    """Return the modules that have this function of torch, with or without a library's patch."""
+    forms = _FIRST_FORMS[name], getattr(dist, name), getattr(dist.distributed_c10d, name)
+    ids = set(map(id, forms))
+    modules = {id(its): its for its in list(sys.modules.values())}.values()
+    return [its for its in modules if id(getattr(its, "__dict__", {}).get(name)) in ids]
+
+
+_FIRST_FORMS = {its: getattr(dist, its) for its in ("init_process_group", "destroy_process_group")}
+_known_importers = functools.cache(importers)  # the search would slow down each recovery
 
 
 def note_timeout(
@@ -84,25 +85,10 @@ def note_timeout(
     timeouts.note(timeout)
 
 
-def _destroy_if_not_default(group: Any = None) -> None:
+def _destroy_if_not_default(destroy: Any, group: Any = None) -> None:
     """Replaces `destroy_process_group`. The default group stays until the end of the generation."""
     if group not in (None, dist.group.WORLD):
-        _TORCH_FUNCTIONS["destroy_process_group"](group)
-
-
-_REPLACEMENTS: dict[str, Any] = {
-    "init_process_group": note_timeout,
-    "destroy_process_group": _destroy_if_not_default,
-}
-_TORCH_FUNCTIONS = {name: getattr(dist, name) for name in _REPLACEMENTS}
-init_of_torch = dist.init_process_group
-
-
-def rebind_init(old: Callable[..., None], new: Callable[..., None]) -> None:
-    """Replace one `init_process_group` by another one, in every module that has imported it."""
-    for module in list(sys.modules.values()):
-        if (names := getattr(module, "__dict__", {})).get("init_process_group") is old:
-            names["init_process_group"] = new
+        destroy(group)
 
 
 def pick_device(local_rank: int) -> torch.device:
@@ -279,7 +265,7 @@ def _unstack_excepthook() -> None:
     Each call of `init_process_group` adds a wrapper, which writes a prefix such as "[rank0]: ".
     """
     if sys.excepthook is _hooks[1]:
-        sys.excepthook = _hooks[0]
+        patch(sys, "excepthook", lambda _: _hooks[0])
     _hooks[0] = sys.excepthook
 
 
@@ -291,9 +277,9 @@ def join_alone(device: torch.device) -> None:
     dist.init_process_group(_backend(device), store=dist.HashStore(), rank=0, world_size=1)
 
 
-def join_unconnected(rank: int, world_size: int) -> None:
+def join_unconnected(init: Callable[..., None], rank: int, world_size: int) -> None:
     """Create a default group whose barriers return at once, and whose other collectives raise."""
-    init_of_torch(unconnected_backend(), store=dist.HashStore(), rank=rank, world_size=world_size)
+    init(unconnected_backend(), store=dist.HashStore(), rank=rank, world_size=world_size)
 
 
 def join_from_environment(device: torch.device) -> None:

@@ -18,6 +18,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.errors import ConfigError, StaleGeneration
+from resilient.patches import patch
 from resilient.torch_private.tensors import fsdp_modules, sharded_parameters
 
 # This is not a WeakSet, because it must contain several meshes that compare equal.
@@ -57,13 +58,12 @@ class StaleMesh(DeviceMesh):
 @functools.cache  # only the first call has an effect
 def watch_meshes() -> None:
     """Keep a weak reference to every `DeviceMesh` that this process creates from now on."""
-    make = DeviceMesh.__init__
 
     def make_and_remember(self: DeviceMesh, *args: Any, **kwargs: Any) -> None:
         _living.append(weakref.ref(self))
         make(self, *args, **kwargs)
 
-    DeviceMesh.__init__ = make_and_remember  # type: ignore[method-assign]
+    make = patch(DeviceMesh, "__init__", lambda _: make_and_remember)
 
 
 def poison_meshes() -> None:

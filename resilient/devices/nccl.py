@@ -28,6 +28,7 @@ import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import Interrupted
+from resilient.patches import patch
 from resilient.state.threads import start_thread
 from resilient.torch_private import waits
 from resilient.torch_private.process_groups import (
@@ -139,7 +140,7 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
     """
     after_each_new_group(functools.partial(_connect, device, is_aborting))
     for name in _IN_PLACE:
-        setattr(dist.ProcessGroup, name, _noting(getattr(dist.ProcessGroup, name)))
+        patch(dist.ProcessGroup, name, _noting)
 
 
 def _noting(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -13,6 +13,8 @@ from typing import Any
 
 from resilient.errors import ConfigError
 from resilient.frameworks.loop import Loop
+from resilient.frameworks.names import ACCELERATE, SUMS_OF_TRL, TRAINER, of_lightning
+from resilient.private_names import require
 
 RELEASES = {
     "transformers": ((5, 4), (6, 0)),
@@ -29,6 +31,9 @@ def adapt(loop: Loop, trainer: Any) -> None:
     if transformers is not None and isinstance(trainer, transformers.Trainer):
         check_release("transformers")
         check_release("accelerate")
+        require({**TRAINER, **ACCELERATE})
+        if "trl" in _packages_of(trainer):
+            SUMS_OF_TRL.is_usable()
         from resilient.frameworks.huggingface import HuggingFaceAdapter
 
         HuggingFaceAdapter(loop, trainer)
@@ -36,6 +41,7 @@ def adapt(loop: Loop, trainer: Any) -> None:
     package = next((name for name in _packages_of(trainer) if name in RELEASES), None)
     if package is not None and hasattr(trainer, "fit_loop"):
         check_release(package)
+        require(of_lightning(package))
         from resilient.frameworks.lightning import LightningAdapter
 
         LightningAdapter(loop, trainer)

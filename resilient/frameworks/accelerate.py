@@ -5,9 +5,6 @@ imports it: a script that does not use it pays nothing.
 
 Accelerate divides a DataLoader in `Accelerator.prepare`. For a loader of the job, it divides a
 DataLoader with the same arguments, and the loader of the job takes the sampler of the result.
-
-Private names of Accelerate that are used here: `_reset_state` and `_shared_state` of its states,
-and `_setup_devices` of the `TrainingArguments` of transformers.
 """
 
 from __future__ import annotations
@@ -31,6 +28,9 @@ from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks import check_release
 from resilient.frameworks.directories import absolute, follow
+from resilient.frameworks.names import ACCELERATE, ARGUMENTS
+from resilient.patches import patch
+from resilient.private_names import require
 from resilient.state.objects import Replicated
 
 _accelerators: list[Any] = []
@@ -45,9 +45,11 @@ def begin_generation(device: torch.device) -> None:
     """
     if device.type == "cpu":
         os.environ["ACCELERATE_USE_CPU"] = "true"
-    _early_arguments()
+    if (state := sys.modules.get("accelerate.state")) is not None:
+        require(ACCELERATE)
+    if _early_arguments():
+        require(ARGUMENTS)
     _accelerators.clear()
-    state = sys.modules.get("accelerate.state")
     if state is not None:
         state.AcceleratorState._reset_state(reset_partial_state=True)
         state.GradientState._reset_state()
@@ -82,33 +84,29 @@ def renew_arguments() -> None:
 def _note_timeouts(kind: Any) -> None:
     """Note `InitProcessGroupKwargs.timeout` and `TrainingArguments.ddp_timeout`. Accelerate drops
     them, because the default group exists already."""
-    original = kind.__init__
 
-    @functools.wraps(original)
     def note_and_init(state: Any, *args: Any, **kwargs: Any) -> None:
         timeouts.note(kwargs.get("timeout"))
         original(state, *args, **kwargs)
 
-    kind.__init__ = note_and_init
+    original = patch(kind, "__init__", lambda its: functools.wraps(its)(note_and_init))
 
 
 @functools.cache
 def _watch_saves(kind: Any) -> None:
     """Change the class, because a script may pass `accelerator.save_state` to `job.every`."""
-    create, save = kind.__init__, kind.save_state
 
-    @functools.wraps(create)
     def init_and_note(accelerator: Any, *args: Any, **kwargs: Any) -> None:
         create(accelerator, *args, **kwargs)
         _note_accelerator(accelerator)
 
-    @functools.wraps(save)
     def save_state(accelerator: Any, *args: Any, **kwargs: Any) -> Any:
         if before_save := vars(accelerator).get("before_save"):  # see `_NumberedSaves`
             before_save(accelerator)
         return save(accelerator, *args, **kwargs)
 
-    kind.__init__, kind.save_state = init_and_note, save_state
+    create = patch(kind, "__init__", lambda its: functools.wraps(its)(init_and_note))
+    save = patch(kind, "save_state", lambda its: functools.wraps(its)(save_state))
 
 
 def _note_accelerator(accelerator: Any) -> None:
@@ -183,20 +181,22 @@ def watch(loader: JobLoader, hooks: Hooks) -> None:
     accelerate = sys.modules.get("accelerate")
     if accelerate is None:
         return
+    require(ACCELERATE)  # the train function itself may have imported it
     loader.wrapper = _Preparation(loader, hooks)
-    original = accelerate.Accelerator.prepare_data_loader
-    if hasattr(original, "handles_job_loaders"):
-        return
+    _accept_job_loaders(accelerate.Accelerator)
 
-    @functools.wraps(original)
+
+@functools.cache
+def _accept_job_loaders(kind: Any) -> None:
     def prepare_data_loader(accelerator: Any, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if not isinstance(data_loader, JobLoader):
             return original(accelerator, data_loader, *args, **kwargs)
         prepare(data_loader, accelerator)
         return data_loader
 
-    prepare_data_loader.handles_job_loaders = True  # type: ignore[attr-defined]
-    accelerate.Accelerator.prepare_data_loader = prepare_data_loader
+    original = patch(
+        kind, "prepare_data_loader", lambda its: functools.wraps(its)(prepare_data_loader)
+    )
 
 
 def prepare(loader: JobLoader, accelerator: Any) -> None:

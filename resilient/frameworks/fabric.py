@@ -3,10 +3,6 @@
 `Fabric.setup_dataloaders` would build a new loader with a `DistributedSampler`. A loader of the job
 gets the order of this sampler instead, and moves its batches to the device. Nothing here imports
 Fabric, which exists under two names.
-
-Private names of Fabric that are used here: `_setup_dataloader`, `_auto_add_worker_init_fn`,
-`_timeout` of the strategy, and the wrappers `_FabricModule`, `_FabricOptimizer` and
-`_FabricDataLoader`.
 """
 
 from __future__ import annotations
@@ -27,6 +23,9 @@ from resilient.data.loader import JobLoader
 from resilient.data.sampling import EpochSampler
 from resilient.devices import timeouts
 from resilient.frameworks import lightning_files
+from resilient.frameworks.names import of_fabric
+from resilient.patches import patch
+from resilient.private_names import require
 
 _device = torch.device("cpu")
 """The device of this rank."""
@@ -48,10 +47,10 @@ def begin_generation(device: torch.device, rank: int, step: int) -> None:
     """Tell Lightning the rank. It has read it at its import, maybe in a spare."""
     global _device
     _device = device
+    watch()
     lightning_files.keep_rows(continues=step > 0)
     for package in _packages():
         package.utilities.rank_zero_only.rank = rank
-    watch()
 
 
 def watch() -> None:
@@ -62,10 +61,6 @@ def watch() -> None:
 
 @functools.cache
 def _adapt(package: Any) -> None:
-    kind = package.Fabric
-    create, set_up = kind.__init__, kind._setup_dataloader
-
-    @functools.wraps(create)
     def init(fabric: Any, *args: Any, **kwargs: Any) -> None:
         create(fabric, *args, **kwargs)
         strategy = fabric.strategy
@@ -74,7 +69,6 @@ def _adapt(package: Any) -> None:
         if devices and devices[0].type == _device.type:
             strategy.parallel_devices = Devices([_device] * len(devices))
 
-    @functools.wraps(set_up)
     def set_up_loader(
         fabric: Any, loader: Any, use_distributed_sampler: bool = True, move_to_device: bool = True
     ) -> Any:
@@ -87,7 +81,10 @@ def _adapt(package: Any) -> None:
         loader.wrapper = device and _ToDevice(package.utilities.move_data_to_device, device)
         return loader
 
-    kind.__init__, kind._setup_dataloader = init, set_up_loader
+    require(of_fabric(package.__name__))
+    kind = package.Fabric
+    create = patch(kind, "__init__", lambda its: functools.wraps(its)(init))
+    set_up = patch(kind, "_setup_dataloader", lambda its: functools.wraps(its)(set_up_loader))
 
 
 def global_seed() -> int:

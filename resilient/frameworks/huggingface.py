@@ -7,9 +7,6 @@ this state and continues with the next step.
 A step is committed after `on_step_end`, because the callbacks decide there whether the trainer
 logs, evaluates or saves. This work is a section of the step. If a fault interrupts it, the new
 trainer finds the same decisions in its state, and does the work again.
-
-This file uses the following private names of the trainer: `_run_epoch`,
-`_maybe_log_save_evaluate`, `_tr_loss` and those in `_SUMS`.
 """
 
 from __future__ import annotations
@@ -19,9 +16,9 @@ import inspect
 import json
 import math
 import os
+from contextlib import ExitStack
 from typing import Any
 
-import accelerate
 import torch
 import transformers.trainer
 from transformers import Trainer, TrainerCallback, TrainerState
@@ -37,7 +34,8 @@ from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.loop import Loop
-from resilient.frameworks.rollouts import Rollouts
+from resilient.frameworks.rollouts import Rollouts, has_rollouts
+from resilient.patches import around, patch
 from resilient.state.objects import Fields, Replicated
 
 _SUMS = (
@@ -159,30 +157,31 @@ class HuggingFaceAdapter(TrainerCallback):
         self._job, self._trainer = job, trainer
         self._keep_output_directory()
         self._state, self._sums = _HuggingFaceState(job, trainer), _SumsOfRank(trainer)
-        self._rollouts = Rollouts(job, trainer) if hasattr(trainer, "_buffered_inputs") else None
+        self._rollouts = Rollouts(job, trainer) if has_rollouts(trainer) else None
         self._loader: Any = None
         self._resume: Any = None  # the argument `resume_from_checkpoint`
         self._first_epoch = self._num_epochs_begun = 0
         self._continues = job.step > 0  # until the trainer has come to the step
         self._has_evaluated = False  # before the restored step
         # The original methods. Those of the trainer are replaced, and not those of its class.
-        self._train = trainer.train
-        self._make_loader = trainer.get_train_dataloader
-        self._make_eval_loader = trainer.get_eval_dataloader
-        self._training_step = trainer.training_step
-        self._backward = trainer.accelerator.backward
-        self._run_epoch = trainer._run_epoch
-        self._log_save_evaluate = trainer._maybe_log_save_evaluate
-        self._begin_epoch = trainer.callback_handler.on_epoch_begin
-        trainer.train = self.train
-        trainer.get_train_dataloader = self.get_train_dataloader
-        trainer.get_eval_dataloader = self.get_eval_dataloader
-        trainer.training_step = self.training_step
-        trainer.accelerator.backward = self.backward
-        trainer.get_resumed_dataloader = _skip_first_batches  # since transformers 5.25
-        trainer._run_epoch = self.run_epoch
-        trainer._maybe_log_save_evaluate = self.log_save_evaluate
-        trainer.callback_handler.on_epoch_begin = self.begin_epoch
+        self._train = patch(trainer, "train", lambda _: self.train)
+        self._make_loader = patch(
+            trainer, "get_train_dataloader", lambda _: self.get_train_dataloader
+        )
+        self._make_eval_loader = patch(
+            trainer, "get_eval_dataloader", lambda _: self.get_eval_dataloader
+        )
+        self._training_step = patch(trainer, "training_step", lambda _: self.training_step)
+        self._backward = patch(trainer.accelerator, "backward", lambda _: self.backward)
+        self._run_epoch = patch(trainer, "_run_epoch", lambda _: self.run_epoch)
+        self._log_save_evaluate = patch(
+            trainer, "_maybe_log_save_evaluate", lambda _: self.log_save_evaluate
+        )
+        self._begin_epoch = patch(
+            trainer.callback_handler, "on_epoch_begin", lambda _: self.begin_epoch
+        )
+        if hasattr(trainer, "get_resumed_dataloader"):  # since transformers 5.25
+            patch(trainer, "get_resumed_dataloader", around(_skip_first_batches))
         # The first callback, so that the others find the restored state.
         trainer.callback_handler.callbacks.insert(0, self)
 
@@ -220,11 +219,10 @@ class HuggingFaceAdapter(TrainerCallback):
         trainer, args = self._trainer, self._trainer.args
         # Accelerate prepares the loader of the job instead of this one.
         prepared: dict[int, Any] = {}
-        trainer.accelerator.prepare_data_loader = lambda its, **_: prepared.setdefault(id(its), its)
-        try:
+        note = around(lambda prepare, its, **_: prepared.setdefault(id(its), its))
+        with ExitStack() as block:
+            patch(trainer.accelerator, "prepare_data_loader", note, until=block)
             loader: Any = self._make_loader()
-        finally:
-            del trainer.accelerator.prepare_data_loader
         self._loader = self._job.make_loader(
             loader,
             accumulate=args.gradient_accumulation_steps,
@@ -406,15 +404,15 @@ class HuggingFaceAdapter(TrainerCallback):
         self._job.end_training()
 
 
-def _skip_first_batches(dataloader: Any, num_batches: int = 0) -> Any:
+def _skip_first_batches(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
     """Replaces Accelerate's function in the module of the trainer. A loader of the job begins with
     the right batch by itself."""
     if isinstance(dataloader, FrameworkLoader):
         return dataloader
-    return accelerate.skip_first_batches(dataloader, num_batches)
+    return skip(dataloader, *args, **kwargs)
 
 
-transformers.trainer.skip_first_batches = _skip_first_batches
+patch(transformers.trainer, "skip_first_batches", around(_skip_first_batches))
 
 
 def _without_labels(data: Any) -> Any:

@@ -8,9 +8,7 @@ A step is committed when its batch is complete, and before the validation that m
 validation is a section of the step. If a fault interrupts it, the new trainer validates again.
 
 The adapter replaces methods of the trainer's loops and of its strategy. It imports nothing of
-Lightning, which exists under two names. It uses `_results` of the loop over the batches, with the
-attributes of the metrics in it, `_data_fetcher` of the loop over the epochs, `_timeout` of the
-strategy, and `_sampler` of the wrapper around a sampler of the script (resilient/data/sampling.py).
+Lightning, which exists under two names.
 """
 
 from __future__ import annotations
@@ -29,6 +27,7 @@ from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
 from resilient.frameworks.loop import Loop, OpenSection
+from resilient.patches import patch
 from resilient.state.objects import Fields, Replicated
 
 
@@ -103,7 +102,7 @@ class _RunningMeans(Fields):
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
-        self._update, self._results.update_metrics = self._results.update_metrics, self.update
+        self._update = patch(self._results, "update_metrics", lambda _: self.update)
         self._restored: dict[str, Any] = {}  # until the trainer has logged the value again
         self.attributes = ScriptAttributes([])
 
@@ -196,15 +195,16 @@ class LightningAdapter:
         self._continues = False  # until the trainer has come to the step
         fit, loop, strategy = trainer.fit_loop, trainer.fit_loop.epoch_loop, trainer.strategy
         # The original methods. Those of the objects are replaced, and not those of their classes.
-        self._fit, self._run, self._end_epoch = trainer.fit, fit.run, fit.on_advance_end
-        self._begin_steps, self._end_step = loop.on_run_start, loop.on_advance_end
-        self._validate, self._process = loop.val_loop.run, strategy.process_dataloader
-        self._begin_training, self._end_training = fit.on_run_start, fit.on_run_end
-        trainer.fit, fit.run, fit.on_advance_end = self.fit, self.run, self.end_epoch
-        fit.on_run_start, fit.on_run_end = self.begin_training, self.end_training
-        loop.on_run_start, loop.on_advance_end = self.begin_steps, self.end_step
-        loop.val_loop.run, strategy.process_dataloader = self.validate, self.process_dataloader
-        self._to_device, strategy.batch_to_device = strategy.batch_to_device, self.batch_to_device
+        self._fit = patch(trainer, "fit", lambda _: self.fit)
+        self._run = patch(fit, "run", lambda _: self.run)
+        self._begin_training = patch(fit, "on_run_start", lambda _: self.begin_training)
+        self._end_epoch = patch(fit, "on_advance_end", lambda _: self.end_epoch)
+        self._end_training = patch(fit, "on_run_end", lambda _: self.end_training)
+        self._begin_steps = patch(loop, "on_run_start", lambda _: self.begin_steps)
+        self._end_step = patch(loop, "on_advance_end", lambda _: self.end_step)
+        self._validate = patch(loop.val_loop, "run", lambda _: self.validate)
+        self._process = patch(strategy, "process_dataloader", lambda _: self.process_dataloader)
+        self._to_device = patch(strategy, "batch_to_device", lambda _: self.batch_to_device)
         strategy.parallel_devices = Devices([job.device] * job.world_size)
         timeouts.note(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
         keep_versions(job, trainer)

@@ -1,9 +1,4 @@
-"""The files of Lightning's loggers and of `ModelCheckpoint`; directories.py has the rule.
-
-Private names of Lightning that are used here: those in `_PLACE` and `_COUNTERS`, `_fs`, `_version`
-and `_experiment` of a logger, `_check_log_dir_exists` of the writer of `CSVLogger`, and `_fs`,
-`_save_checkpoint` and `_remove_checkpoint` of `ModelCheckpoint`.
-"""
+"""The files of Lightning's loggers and of `ModelCheckpoint`; directories.py has the rule."""
 
 from __future__ import annotations
 
@@ -11,11 +6,13 @@ import csv
 import functools
 import os
 import sys
+from contextlib import ExitStack
 from typing import Any
 
 from resilient.frameworks.attributes import by_class
 from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.loop import Loop
+from resilient.patches import around, patch
 
 _PLACE = ("_root_dir", "_save_dir")
 """The attributes with the directory in which a logger has its names and versions."""
@@ -25,6 +22,13 @@ _COUNTERS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_u
 
 _keeps_rows = False
 """The current call of the train function continues a training."""
+
+_patches = ExitStack()
+
+
+def release_callbacks() -> None:
+    """End the patches of the callbacks, which may outlive their trainer and must not keep it."""
+    _patches.close()
 
 
 def keep_rows(*, continues: bool) -> None:
@@ -38,8 +42,6 @@ def keep_rows(*, continues: bool) -> None:
 
 @functools.cache
 def _let_append(kind: Any) -> None:
-    delete = kind._check_log_dir_exists
-
     def read_header(writer: Any) -> None:
         if not _keeps_rows:
             delete(writer)
@@ -47,7 +49,7 @@ def _let_append(kind: Any) -> None:
             with writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
                 writer.metrics_keys = next(csv.reader(file), [])
 
-    kind._check_log_dir_exists = read_header
+    delete = patch(kind, "_check_log_dir_exists", lambda _: read_header)
 
 
 def keep_versions(job: Loop, trainer: Any) -> None:
@@ -104,10 +106,11 @@ class SavedModels:
         self._callbacks = {name: its for name, its in self._find().items() if name in self._places}
         for name, callback in self._callbacks.items():
             callback.dirpath = follow(callback.dirpath, self._places[name]["directory"])
-            callback._save_checkpoint = functools.partial(self._save, callback)
-            callback._remove_checkpoint = functools.partial(self._remove, callback)
+            patch(callback, "_save_checkpoint", around(self._save), until=_patches)
+            patch(callback, "_remove_checkpoint", around(self._remove), until=_patches)
             if self._job.is_repeated:
-                callback.file_exists = functools.partial(self._is_taken, name)
+                is_taken = functools.partial(self._is_taken, name)
+                patch(callback, "file_exists", around(is_taken), until=_patches)
 
     def _choose(self, earlier: dict[str, Any] | None) -> dict[str, Any]:
         """Return the directory of each callback, the older files in it, and whether the best models
@@ -139,24 +142,23 @@ class SavedModels:
             return [absolute(logger.log_dir)]
         return [absolute(getattr(logger, "save_dir", None) or root), str(logger and logger.name)]
 
-    def _save(self, callback: Any, trainer: Any, path: str) -> None:
-        type(callback)._save_checkpoint(callback, trainer, path)
+    def _save(self, save: Any, trainer: Any, path: str) -> None:
+        save(trainer, path)
         if path not in self._saved:
             self._saved.append(path)
 
-    def _remove(self, callback: Any, trainer: Any, path: str) -> None:
-        type(callback)._remove_checkpoint(callback, trainer, path)
+    def _remove(self, remove: Any, trainer: Any, path: str) -> None:
+        remove(trainer, path)
         if path in self._saved:
             self._saved.remove(path)
 
-    def _is_taken(self, name: str, path: str, trainer: Any) -> bool:
+    def _is_taken(self, name: str, exists: Any, path: str, trainer: Any) -> bool:
         """Replaces `file_exists` of a callback. Collective."""
         links = [its.last_model_path for its in self._callbacks.values()]
         if path in self._saved or path in links:
             return True
-        callback = self._callbacks[name]
         is_older = os.path.basename(path) in self._places[name]["older"]
-        return is_older and bool(type(callback).file_exists(callback, path, trainer))
+        return is_older and bool(exists(path, trainer))
 
     def with_history(self, name: str, state: dict[str, Any]) -> dict[str, Any]:
         """Return the state of any callback, as it is to be loaded. `ModelCheckpoint` would forget

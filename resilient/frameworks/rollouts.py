@@ -6,8 +6,6 @@ them into `steps_per_generation` parts, and trains `num_iterations` times on eac
 
 Rollouts that outlive an optimizer step are a part of the state. All ranks keep those of all ranks,
 so that the loss of a node loses none. On another number of ranks, they are divided anew.
-
-This file uses the private names `_prepare_inputs` and `_buffered_inputs`, and those in `_VALUES`.
 """
 
 from __future__ import annotations
@@ -24,12 +22,29 @@ from resilient.data.loader import FrameworkLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError
 from resilient.frameworks.loop import Loop
+from resilient.frameworks.names import ADAPTIVE_ENTROPY, ROLLOUTS
+from resilient.patches import patch
+from resilient.private_names import require
 from resilient.state.gather import gather
 from resilient.state.objects import Replicated
 from resilient.state.values import dump, load
 
 _VALUES = ("_step", "entropy_coef", "_last_world_entropy")
 """The number of backward passes, and the state of GRPO's adaptive entropy bonus."""
+
+
+def has_rollouts(trainer: Any) -> bool:
+    """Return whether a trainer generates its data.
+
+    Raises:
+        ConfigError: this release of TRL keeps the rollouts under other names.
+    """
+    for kind in type(trainer).__mro__:
+        if kind.__module__.startswith("trl."):
+            require(ROLLOUTS.get(kind.__name__, {}))
+            if getattr(trainer.args, "use_adaptive_entropy", False):
+                require(ADAPTIVE_ENTROPY)
+    return hasattr(trainer, "_buffered_inputs")
 
 
 class Rollouts(Replicated):
@@ -58,7 +73,7 @@ class Rollouts(Replicated):
             args.generation_batch_size // job.world_size * job.first_world_size
         )
         self._sizes = [args.generation_batch_size, args.steps_per_generation]
-        self._prepare_inputs, trainer._prepare_inputs = trainer._prepare_inputs, self.prepare_inputs
+        self._prepare_inputs = patch(trainer, "_prepare_inputs", lambda _: self.prepare_inputs)
 
     def divide(self, loader: FrameworkLoader) -> None:
         """Give all ranks equally many rows, which make whole parts, and together whole groups.

@@ -14,6 +14,9 @@ the time in which a script builds its model. From the call of the train function
 A mode does not see other threads, or C++ code that gets a tensor directly. Such code cannot read
 wrong values, because a pending tensor has no memory: it fails. A call of the train function that
 fails before its state is restored loses the record, so the next call puts nothing off.
+
+All this only saves time, and relies on many private parts of torch. So each worker tries it out
+first, and runs without it if that fails.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ from torch.overrides import TorchFunctionMode
 
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
+from resilient.torch_private.names import FILLS
 from resilient.torch_private.tensors import local_tensor
 
 Record = dict[bytes, bytes]
@@ -104,12 +108,13 @@ class Fills(TorchFunctionMode):
         self._seen: Record = {}
         self._interception: ExitStack | None = None
         self._watched: WeakSet[UntypedStorage] = WeakSet()
-        self._has_used_watched = False
+        self._has_begun = self._has_used_watched = False
         record.clear()
 
     def begin(self) -> None:
         """Begin to watch the calls of this thread. The first call of a model ends this."""
         self._interception = interception.intercept(self, self.end)
+        self._has_begun = True
 
     def watch(self, tensors: Iterable[Tensor]) -> None:
         """Find out whether the values of these tensors matter from now on; see `needs_watched`."""
@@ -133,7 +138,8 @@ class Fills(TorchFunctionMode):
         if self._interception is not None:
             self._interception.close()
         self._interception = None
-        interception.leave(self)  # an earlier attempt fails if it runs inside a torch function
+        if self._has_begun:
+            interception.leave(self)  # an earlier attempt fails if it runs inside a torch function
         for tensor in map(local_tensor, overwritten):
             if (storage := plain_storage(tensor)) is not None and storage in _pending:
                 writes = _pending[storage]
@@ -201,6 +207,36 @@ class Fills(TorchFunctionMode):
             func(tensor, *args, **kwargs, generator=generator)
         self._seen[key] = generator.get_state().numpy().tobytes()
         return tensor
+
+
+def try_out() -> None:
+    """Turn `FILLS` off unless a fill is put off, and then gives the bits of plain torch."""
+    global MIN_BYTES
+    if not FILLS.is_usable():
+        return
+
+    def draw() -> tuple[Tensor, Tensor]:
+        generator = torch.Generator("cpu").manual_seed(0)  # the global ones belong to the script
+        tensor = torch.empty(MIN_BYTES // 8, dtype=torch.float64, device="cpu")
+        return tensor.uniform_(generator=generator), generator.get_state()
+
+    record: Record = {}
+    usual, MIN_BYTES = MIN_BYTES, 512  # a large fill would delay each replacement
+    with FILLS.attempt():
+        for puts_off in (False, True):
+            fills = Fills(record, puts_off=puts_off)
+            fills.begin()
+            try:
+                drawn = draw()
+                was_put_off = bool(_pending)
+            finally:
+                fills.close(is_restored=True)
+        # Torch may crash if it reads a tensor without memory, but `data_ptr` only raises.
+        if not was_put_off or not drawn[0].data_ptr() or not all(map(torch.equal, drawn, draw())):
+            raise RuntimeError("a test of the put-off initialisation has failed")
+    MIN_BYTES = usual
+    _pending.clear()
+    _unread.clear()
 
 
 def _run(name: str, func: Any, args: Any, kwargs: Any) -> Any:

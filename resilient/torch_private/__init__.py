@@ -2,5 +2,6 @@
 
 torch may change a private name in any release. So the other packages import public names only, and
 a test enforces this. The tests in tests/components/torch_private state what torch must do for each
-function of this package. Run them first with a new release of torch.
+function of this package. Run them first with a new release of torch. names.py lists the names, so
+that each job can check them at its start.
 """

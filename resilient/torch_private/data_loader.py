@@ -36,6 +36,8 @@ from torch.utils.data import DataLoader, _utils
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
+from resilient.patches import patch
+
 pin_memory = _utils.pin_memory.pin_memory
 """Return a batch whose tensors are in pinned memory."""
 
@@ -96,14 +98,16 @@ def watching(iterator: Any, check: Check) -> Iterator[None]:
     Raises:
         DataWorkerDied: the death of a data worker has ended the block.
     """
-    if not data_workers(iterator) or not hasattr(iterator, "_try_get_data"):
+    if not data_workers(iterator) or not hasattr(type(iterator), "_try_get_data"):
         yield
         return
     _take_over(iterator)
     pipe = iterator._worker_result_queue._reader
-    iterator._try_get_data = functools.partial(_try_get_data, iterator, check)
+    _patch_iterators(iterator.__class__)
+    _patch_pipes()
+    _watched[id(iterator)] = iterator, check
     if not hasattr(iterator, "_pin_memory_thread"):  # otherwise that thread reads from the pipe
-        pipe._recv = functools.partial(pipe._recv, read=functools.partial(_read, iterator, check))
+        _watched[id(pipe)] = iterator, check
     try:
         yield
     except Exception as error:
@@ -113,8 +117,32 @@ def watching(iterator: Any, check: Check) -> Iterator[None]:
         _raise_if_dead(iterator, _DEATH_TIMEOUT_S if is_breaking else 0.0)
         raise
     finally:
-        del iterator._try_get_data
-        vars(pipe).pop("_recv", None)
+        del _watched[id(iterator)]
+        _watched.pop(id(pipe), None)
+
+
+_watched: dict[int, tuple[Any, Check]] = {}
+"""The arguments of each open block of `watching`, by the ids of its iterator and of its pipe."""
+
+
+@functools.cache  # a temporary patch of the iterator would slow down each batch
+def _patch_iterators(kind: Any) -> None:
+    def get(iterator: Any, *args: Any, **kwargs: Any) -> Any:
+        if block := _watched.get(id(iterator)):
+            return _try_get_data(*block, *args, **kwargs)
+        return usual_get(iterator, *args, **kwargs)
+
+    usual_get = patch(kind, "_try_get_data", lambda its: functools.wraps(its)(get))
+
+
+@functools.cache
+def _patch_pipes() -> None:
+    def receive(pipe: Any, *args: Any, **kwargs: Any) -> Any:
+        if block := _watched.get(id(pipe)):
+            kwargs.update(read=functools.partial(_read, *block))
+        return usual_receive(pipe, *args, **kwargs)
+
+    usual_receive = patch(connection.Connection, "_recv", lambda _: receive)
 
 
 def _try_get_data(iterator: Any, check: Check, timeout: float = 0.0) -> tuple[bool, Any]:

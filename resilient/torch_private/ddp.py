@@ -14,11 +14,9 @@ themselves keep working.
 
 from __future__ import annotations
 
-import functools
-import inspect
 import weakref
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import Any, NoReturn
 
 import torch
@@ -27,13 +25,16 @@ from torch.distributed import utils
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
+from resilient.patches import around, patch
+from resilient.torch_private import waits
 
 Send = Callable[[list[Tensor]], None]
 
-_init = DistributedDataParallel.__init__
-_make_reducer = DistributedDataParallel._ddp_init_helper
-_sync_buffers = DistributedDataParallel._sync_buffers
-_sync_tensors = utils._sync_params_and_buffers
+POSITIONS = {"process_group": 6, "delay_all_reduce_named_params": 12, "mixed_precision": 14}
+"""The places of some arguments of the constructor. A library's patch may hide its signature."""
+
+_generation = ExitStack()
+_in_constructor: set[int] = set()  # the ids of modules
 _with_reducer: weakref.WeakSet[Any] = weakref.WeakSet()  # also copies, which run no constructor
 
 
@@ -57,24 +58,23 @@ def begin_generation(
             The constructor still gives all ranks the same weights.
     """
 
-    def sync(ranks: Any, tensors: list[Tensor], *options: Any) -> None:
+    def sync(send: Any, ranks: Any, tensors: list[Tensor], *options: Any) -> None:
         ranks = torch.distributed.group.WORLD if ranks is group() else ranks
-        broadcast(tensors, ranks, lambda chosen: _sync_tensors(ranks, chosen, *options))
+        broadcast(tensors, ranks, lambda chosen: send(ranks, chosen, *options))
 
-    @functools.wraps(_init)
-    def init(*args: Any, **kwargs: Any) -> None:
-        self, arguments = args[0], inspect.signature(_init).bind(*args, **kwargs).arguments
+    def init(construct: Any, self: Any, /, *args: Any, **kwargs: Any) -> None:
+        positional = {name: args[place] for name, place in POSITIONS.items() if place < len(args)}
         for name in ("mixed_precision", "delay_all_reduce_named_params"):
-            if arguments.get(name) is not None:  # their hooks cannot be removed from the module
-                _refuse(f"{name}=")
+            if (positional | kwargs).get(name) is not None:
+                _refuse(f"{name}=")  # its hooks cannot be removed from the module
         begin()
-        if "process_group" not in arguments or "process_group" in kwargs:
+        if "process_group" not in positional and group() is not None:
             kwargs["process_group"] = kwargs.get("process_group") or group()
-        utils._sync_params_and_buffers = sync  # type: ignore[assignment]
-        try:
-            _init(*args, **kwargs)
-        finally:
-            utils._sync_params_and_buffers = _sync_tensors
+        with ExitStack() as constructor:
+            _in_constructor.add(id(self))
+            constructor.callback(_in_constructor.discard, id(self))
+            patch(utils, "_sync_params_and_buffers", around(sync), until=constructor)
+            construct(self, *args, **kwargs)
         if self._use_python_reducer:
             _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
         self.reducer._push_all_rebuilt_params()
@@ -82,35 +82,47 @@ def begin_generation(
         add(self)
 
     @torch._disable_dynamo
-    def sync_buffers(self: Any) -> None:
+    def sync_buffers(send: Any, self: Any) -> None:
         with waiting():
-            _sync_buffers(self)
+            send(self)
 
-    DistributedDataParallel._sync_buffers = sync_buffers  # type: ignore[method-assign, assignment]
-    DistributedDataParallel.__init__ = init  # type: ignore[method-assign]
-    DistributedDataParallel._ddp_init_helper = _make_reversed_reducer  # type: ignore[method-assign, assignment]
+    _generation.close()
+    kind = DistributedDataParallel
+    patch(kind, "__init__", around(init), until=_generation)
+    patch(kind, "_ddp_init_helper", around(_make_reversed_reducer), until=_generation)
+    patch(kind, "_sync_buffers", around(sync_buffers), until=_generation)
+    waits.never_compile(kind._sync_buffers, with_callees=False)  # all stand-ins have this code
 
 
 def _make_reversed_reducer(
-    self: Any, params: list[Any], is_sparse: list[bool], names: dict[int, str], static_graph: bool
+    make: Any,
+    self: Any,
+    params: list[Any],
+    is_sparse: list[bool],
+    names: dict[int, str],
+    static_graph: bool,
 ) -> None:
     """Create the reducer with the last parameter first, because its gradient usually comes first.
 
     The rebuilt buckets then have this order, and leave while the backward pass continues. With
     `find_unused_parameters`, the reducer reverses the order itself, and never rebuilds its buckets.
     """
+    is_copy = "_has_rebuilt_buckets" in vars(self)
+    if id(self) not in _in_constructor and not is_copy:
+        raise ConfigError(
+            "a library has replaced the constructor of DistributedDataParallel, and bypasses the "
+            "one of resilient: let it make its patch before the train function is called"
+        )
     if static_graph or not self.find_unused_parameters:
         params, is_sparse = params[::-1], is_sparse[::-1]
         names = {len(params) - 1 - index: name for index, name in names.items()}
-    _make_reducer(self, params, is_sparse, names, static_graph)
+    make(self, params, is_sparse, names, static_graph)
     _with_reducer.add(self)
 
 
 def end_generation() -> None:
-    """Restore the original class. Its modules can still compute, but not be trained any more."""
-    DistributedDataParallel._sync_buffers = _sync_buffers  # type: ignore[method-assign]
-    DistributedDataParallel.__init__ = _init  # type: ignore[method-assign]
-    DistributedDataParallel._ddp_init_helper = _make_reducer  # type: ignore[method-assign]
+    """End the patches of the class. Its modules can still compute, but not be trained any more."""
+    _generation.close()
     for module in list(_with_reducer):
         _remove_reducer(
             module,

@@ -45,6 +45,7 @@ import time
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import Future
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
@@ -52,7 +53,9 @@ import torch
 from torch.distributed import distributed_c10d
 
 from resilient.errors import Interrupted
+from resilient.patches import around, patch
 from resilient.torch_private import waits
+from resilient.torch_private.names import KEPT_BACK_ENDS
 from resilient.torch_private.process_groups import is_single_message, process_groups
 
 _LOOP_THREAD_NAME = "gloo_tcp_loop"
@@ -203,24 +206,27 @@ def keep_back_ends(is_on: bool) -> None:
     destructor waits for the threads of gloo, and holds the GIL meanwhile. But a thread may need the
     GIL to release the tensor of the last collective. This happens when the processors are busy.
     """
-    ProcessGroup._register_backend = _register_and_keep if is_on else _METHOD
+    _keeping.close()
+    if is_on and KEPT_BACK_ENDS.is_usable():
+        kind = distributed_c10d.ProcessGroup
+        patch(kind, "_register_backend", around(_register_and_keep), until=_keeping)
 
 
-ProcessGroup: Any = distributed_c10d.ProcessGroup
-_METHOD = vars(ProcessGroup)["_register_backend"]
-_register = ProcessGroup._register_backend
+_keeping = ExitStack()
 _kept: set[int] = set()
 _MAX_KEPT = 16
 """Each back end has threads and file descriptors, of which a process has a limited number."""
 
 
-def _register_and_keep(group: Any, device: Any, kind: Any, back_end: Any = None) -> None:
+def _register_and_keep(
+    register: Any, group: Any, device: Any, kind: Any, back_end: Any = None
+) -> None:
     """Take the place of a method that torch calls for each type of device."""
     is_gloo = isinstance(back_end, distributed_c10d.ProcessGroupGloo)
     if is_gloo and id(back_end) not in _kept and len(_kept) < _MAX_KEPT:
         _kept.add(id(back_end))
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(back_end))
-    _register(group, device, kind, back_end)
+    register(group, device, kind, back_end)
 
 
 @functools.cache  # the hooks cannot be removed, so they are registered only once
@@ -373,8 +379,7 @@ def _knock(listener: socket.socket, numbers: range) -> None:
 
 # ---------------------------------------------------------------- operations that gloo has lost
 
-_Work: Any = torch.distributed.Work
-_wait_of_torch = _Work.wait
+_wait_below: Any = torch.distributed.Work.wait
 _has_lost_operation = False
 """Whether a thread of gloo may still wait for a lost operation of this generation."""
 
@@ -392,10 +397,15 @@ def leave_lost_operations(is_aborting: Callable[[], bool], *, in_all_waits: bool
         in_all_waits: replace `Work.wait` by `wait`. This must be False if there is an accelerator,
             because the timeout of a wait has another meaning with NCCL.
     """
-    global _is_aborting
+    global _is_aborting, _wait_below
     _is_aborting = is_aborting
     if in_all_waits:
-        _Work.wait = wait
+        _wait_below = _replace_wait()
+
+
+@functools.cache  # only the first call has an effect
+def _replace_wait() -> Any:
+    return patch(torch.distributed.Work, "wait", lambda _: wait)
 
 
 @waits.reported
@@ -412,11 +422,11 @@ def wait(work: Any, *args: Any, **kwargs: Any) -> bool:
     # A wait for a single message must not have a timeout: when it is over, gloo closes the
     # connections of the group.
     if args or kwargs or is_single_message(work):
-        return bool(_wait_of_torch(work, *args, **kwargs))
+        return bool(_wait_below(work, *args, **kwargs))
     was_aborting = False
     while not work.is_completed():
         try:
-            return bool(_wait_of_torch(work, _WAIT_SLICE))
+            return bool(_wait_below(work, _WAIT_SLICE))
         except RuntimeError:  # the timeout is over, or the operation has failed
             if work.is_completed():
                 break
@@ -424,7 +434,7 @@ def wait(work: Any, *args: Any, **kwargs: Any) -> bool:
             _has_lost_operation = True
             raise Interrupted("the connections were aborted, and gloo has lost an operation")
         was_aborting = _is_aborting()
-    return bool(_wait_of_torch(work))
+    return bool(_wait_below(work))
 
 
 @waits.reported
@@ -442,7 +452,7 @@ def wait_for_message(work: Any) -> None:
 
     def run() -> None:
         try:
-            _wait_of_torch(work)
+            _wait_below(work)
             done.set_result(None)
         except Exception as error:
             done.set_exception(error)

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage, nn, overrides
 
+from resilient.patches import around, patch
+
 _C: Any = torch._C
 
 # ---------------------------------------------------------------- the mode
@@ -25,39 +27,38 @@ def intercept(mode: overrides.TorchFunctionMode, before_model: Callable[[], None
     """
     from torch._dynamo import eval_frame  # it is slow to import, but every optimizer needs it
 
-    stack, thread = ExitStack(), threading.get_ident()
+    thread = threading.get_ident()
 
     def warn(*_: Any) -> None:
         if threading.get_ident() == thread:
             before_model()
 
-    def replace(owner: Any, name: str, new: Callable[..., Any]) -> Any:
-        old = getattr(owner, name)
-        setattr(owner, name, new)
-        stack.callback(setattr, owner, name, old)
-        return old
-
-    def enter_compiled(callback: Any) -> Any:
+    def enter_compiled(from_stance: Any, callback: Any) -> Any:
         if callback is not None:  # None turns the compiler off
             warn()
         return from_stance(callback)
 
-    def has_hook() -> Any:  # a compiled module asks this, and would warn about the hook below
-        warn()
+    def has_hook(has_any_hook: Any) -> Any:
+        warn()  # a compiled module asks this, and would warn about the hook below
         return has_any_hook()
 
+    with ExitStack() as stack:
+        patch(eval_frame, "_callback_from_stance", around(enter_compiled), until=stack)
+        patch(nn.modules.module, "_has_any_global_hook", around(has_hook), until=stack)
+        patch(nn.init, "_no_grad_trunc_normal_", _as_one_call, until=stack)
+        stack.enter_context(nn.modules.module.register_module_forward_pre_hook(warn))
+        _C._push_on_torch_function_stack(mode)
+        stack.callback(leave, mode)
+        return stack.pop_all()
+
+
+def _as_one_call(truncated: Any) -> Any:
     def trunc_normal_(tensor: Tensor, *args: Any, **kwargs: Any) -> Any:
         if type(tensor) in (Tensor, nn.Parameter) and overrides.has_torch_function((tensor,)):
             return overrides.handle_torch_function(trunc_normal_, [tensor], tensor, *args, **kwargs)
         return truncated(tensor, *args, **kwargs)
 
-    from_stance = replace(eval_frame, "_callback_from_stance", enter_compiled)
-    has_any_hook = replace(nn.modules.module, "_has_any_global_hook", has_hook)
-    truncated = replace(nn.init, "_no_grad_trunc_normal_", trunc_normal_)
-    stack.enter_context(nn.modules.module.register_module_forward_pre_hook(warn))
-    _C._push_on_torch_function_stack(mode)
-    stack.callback(leave, mode)
-    return stack
+    return trunc_normal_
 
 
 def leave(mode: overrides.TorchFunctionMode) -> None:

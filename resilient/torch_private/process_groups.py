@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from types import FrameType
 from typing import Any
@@ -14,11 +13,13 @@ import torch
 from torch.distributed import distributed_c10d
 
 from resilient.errors import ConfigError
+from resilient.patches import around, patch
+from resilient.torch_private.names import WORLD_TABLES
 
 _SEND_AND_RECEIVE = range(12, 15)
 """The values of torch's OpType for sending, receiving, and receiving from any rank."""
 
-_make_group = distributed_c10d._new_process_group_helper
+_watch_of_groups = ExitStack()
 
 
 def process_groups() -> list[Any]:
@@ -76,16 +77,8 @@ def forget_process_groups() -> None:
     rank that went on counting would wait for ever for ranks that start at 0.
     """
     world = distributed_c10d._world
-    for table in (
-        world.pg_map,
-        world.pg_names,
-        world.pg_group_ranks,
-        world.pg_backend_config,
-        world.pg_to_tag,
-        world.tags_to_pg,
-        world.pg_coalesce_state,
-    ):
-        table.clear()
+    for name in WORLD_TABLES:
+        getattr(world, name, {}).clear()  # `check_torch` has refused a table with another name
     distributed_c10d._update_default_pg(None)
     distributed_c10d._unregister_all_process_groups()
     world.group_count = 0
@@ -109,7 +102,7 @@ def is_making_group() -> bool:
     for frame in sys._current_frames().values():
         caller: FrameType | None = frame
         while caller is not None:
-            if caller.f_code is _make_group.__code__:
+            if caller.f_code.co_name == "_new_process_group_helper":
                 return True
             caller = caller.f_back
     return False
@@ -140,14 +133,14 @@ def after_each_new_group(call: Callable[[Any], None]) -> None:
     """Call a function with each process group that this process joins from now on, as soon as torch
     has made it. This replaces the function of an earlier call."""
 
-    @functools.wraps(_make_group)
-    def make_group(*args: Any, **kwargs: Any) -> Any:
-        group, store = _make_group(*args, **kwargs)
+    def make_group(make: Any, /, *args: Any, **kwargs: Any) -> Any:
+        group, store = make(*args, **kwargs)
         if isinstance(group, distributed_c10d.ProcessGroup):
             call(group)
         return group, store
 
-    distributed_c10d._new_process_group_helper = make_group
+    _watch_of_groups.close()
+    patch(distributed_c10d, "_new_process_group_helper", around(make_group), until=_watch_of_groups)
 
 
 def is_single_message(work: Any) -> bool:

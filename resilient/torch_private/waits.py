@@ -23,6 +23,8 @@ from typing import Any, Protocol, TypeVar, cast
 import torch
 import torch.distributed as dist
 
+from resilient.patches import patch
+
 _Function = TypeVar("_Function", bound=Callable[..., Any])
 _frames: Any = torch._C._dynamo.eval_frame
 
@@ -97,21 +99,30 @@ def reported(function: _Function, *, of_stream: bool = False) -> _Function:
         observer.end_wait()
         return result
 
-    # After a graph break, the compiler would compile this function and the observer.
-    # `torch.compiler.disable` prevents this, too, but takes longer than the whole report.
-    wrapper, skip = cast(_Function, report_and_call), _frames._FrameAction.SKIP
-    _frames.set_code_exec_strategy(wrapper.__code__, _frames._FrameExecStrategy(skip, skip))
-    return wrapper
+    never_compile(report_and_call, with_callees=True)
+    return cast(_Function, report_and_call)
+
+
+def never_compile(function: Any, *, with_callees: bool) -> None:
+    """Keep the compiler from compiling the code of a function after a graph break.
+
+    `torch.compiler.disable` does this, too, but takes longer than a whole report.
+    """
+    action = _frames._FrameAction
+    strategy = _frames._FrameExecStrategy(
+        action.SKIP, action.SKIP if with_callees else action.DEFAULT
+    )
+    _frames.set_code_exec_strategy(function.__code__, strategy)
 
 
 @functools.cache  # only the first call has an effect, and the cache keeps the library alive
 def _take_over(device_type: str) -> torch.library.Library:
-    dist.Work.wait = reported(dist.Work.wait)  # type: ignore[method-assign]
+    patch(dist.Work, "wait", reported)
     if device_type != "cpu":
         for name in COLLECTIVES:
-            setattr(dist.ProcessGroup, name, reported(getattr(dist.ProcessGroup, name)))
+            patch(dist.ProcessGroup, name, reported)
         stream = torch.get_device_module(device_type).Stream
-        stream.wait_event = reported(stream.wait_event, of_stream=True)
+        patch(stream, "wait_event", functools.partial(reported, of_stream=True))
     # The kernel of `torch.library.get_kernel` would hold the GIL while it waits.
     operator = torch.ops._c10d_functional.wait_tensor.default
     kernel = functools.partial(operator._op_dk, torch._C.DispatchKey.CompositeExplicitAutograd)

@@ -30,7 +30,7 @@ from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderC
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
-from resilient.frameworks import accelerate, fabric
+from resilient.frameworks import accelerate, fabric, lightning_files
 from resilient.gradients.pipeline import Pipeline
 from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
@@ -553,6 +553,7 @@ class TrainCall:
         """
         self.fills.close()
         ddp.end_generation()
+        lightning_files.release_callbacks()
         self.steps.close()
         self.epochs.close()
         self.result.close()

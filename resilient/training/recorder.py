@@ -34,6 +34,7 @@ from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
+from resilient.patches import patch
 from resilient.state.fingerprint import checksums_of
 from resilient.state.marks import MAX_COMPARED, attributes_of, mark_of
 from resilient.state.objects import Fields, Replicated
@@ -58,7 +59,6 @@ because the script may copy or pickle a module together with its hooks."""
 
 def simplify_layers() -> None:
     """Turn dropout off, and let BatchNorm normalise each sample by itself."""
-    attend: Any = functional.scaled_dot_product_attention
 
     def attention(*args: Any, dropout_p: float = 0.0, **kwargs: Any) -> Any:
         return attend(*(0.0 if place == 4 else its for place, its in enumerate(args)), **kwargs)
@@ -67,9 +67,10 @@ def simplify_layers() -> None:
         return functional.group_norm(x, 1, *args[:2])
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
-        setattr(functional, name, lambda input, *args, **kwargs: input)
-    vars(functional).update(scaled_dot_product_attention=attention, batch_norm=batch_norm)
-    nn.SyncBatchNorm.forward = nn.BatchNorm1d.forward  # type: ignore[method-assign]
+        patch(functional, name, lambda _: lambda input, *args, **kwargs: input)
+    attend = patch(functional, "scaled_dot_product_attention", lambda _: attention)
+    patch(functional, "batch_norm", lambda _: batch_norm)
+    patch(nn.SyncBatchNorm, "forward", lambda _: nn.BatchNorm1d.forward)
 
 
 class Recorder:

@@ -13,7 +13,6 @@ last step is not on disk; see `Protected.end_function`.
 
 from __future__ import annotations
 
-import functools
 import sys
 import traceback
 from contextlib import ExitStack
@@ -22,6 +21,7 @@ from typing import Any
 from torch import nn
 
 from resilient.devices.generation import GenerationContext
+from resilient.patches import around, patch
 from resilient.state.gather import gather_words
 from resilient.training.context import ProcessContext
 from resilient.training.steps import StepPhase, Steps
@@ -48,16 +48,13 @@ class Result:
         """
         if self._protected.checkpoint_directory is None:
             return
-        original = nn.Module.load_state_dict
 
-        @functools.wraps(original)
-        def load_state_dict(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        def load_state_dict(original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
             if self._trains(module):
                 self._before_load()
             return original(module, *args, **kwargs)
 
-        nn.Module.load_state_dict = load_state_dict  # type: ignore[method-assign, assignment]
-        self._undo.callback(setattr, nn.Module, "load_state_dict", original)
+        patch(nn.Module, "load_state_dict", around(load_state_dict), until=self._undo)
         for optimizer in self._steps.optimizers:
             hook = optimizer.register_load_state_dict_pre_hook(lambda *_: self._before_load())
             self._undo.callback(hook.remove)

@@ -47,7 +47,7 @@ from __future__ import annotations
 import enum
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
@@ -66,6 +66,7 @@ from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.ipc import wire
 from resilient.ipc.page import Activity
+from resilient.patches import around, patch
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.training.context import ProcessContext
@@ -80,8 +81,6 @@ epoch. In reinforcement learning, many optimizer steps can belong to one commit.
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
-
-_step_of_scaler = torch.amp.GradScaler.step
 
 
 class StepPhase(enum.Enum):
@@ -190,6 +189,7 @@ class Steps:
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._connections = ConnectionWatch()
         self._hooks: list[RemovableHandle] = []
+        self._patches = ExitStack()
 
     def _move(self, phase: StepPhase) -> None:
         assert phase in TRANSITIONS[self.phase], f"{self.phase.name} cannot become {phase.name}"
@@ -345,7 +345,7 @@ class Steps:
         self.gradients.detach()
         self.votes.close()
         self.clock.close()
-        torch.amp.GradScaler.step = _step_of_scaler  # type: ignore[method-assign]
+        self._patches.close()
         for hook in self._hooks:
             hook.remove()
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
@@ -417,15 +417,14 @@ class Steps:
         may change its state before that, for example an average of the weights.
         """
 
-        @functools.wraps(_step_of_scaler)
-        def step(scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
-            result = _step_of_scaler(scaler, optimizer, *args, **kwargs)
+        def step(below: Any, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            result = below(scaler, optimizer, *args, **kwargs)
             if optimizer in self.optimizers:
                 self.gradients.flush(optimizer)
                 self.votes.before_optimizer()
             return result
 
-        torch.amp.GradScaler.step = step  # type: ignore[method-assign, assignment]
+        patch(torch.amp.GradScaler, "step", around(step), until=self._patches)
 
     def _before_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Prepare the step of a protected optimizer. This is a pre-hook of `optimizer.step()`.

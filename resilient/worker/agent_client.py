@@ -35,6 +35,7 @@ from resilient.ipc import startup, wire
 from resilient.ipc.page import Page
 from resilient.stderr import say
 from resilient.torch_private import flight_recorder, gloo, waits
+from resilient.torch_private.names import FLIGHT_RECORDER
 from resilient.torch_private.process_groups import is_making_group
 
 _ABORT_EVERY_S = 0.003
@@ -448,7 +449,7 @@ class AgentClient:
             page.close()
 
     def _find_collective(self) -> None:
-        with suppress(Exception):  # without an answer, the agent uses only the stack
+        with FLIGHT_RECORDER.attempt():  # without an answer, the agent uses only the stack
             name = flight_recorder.unfinished_collective(self._entered_unix_ns)
             self.send(wire.CollectiveFound(name))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import sys
 import traceback
+from typing import Any
 
 import torch
 
@@ -18,6 +19,7 @@ from resilient.control.model import BadCheckpoint, ErrorInfo, Harm
 from resilient.devices.device import chain
 from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.imports import user_line
+from resilient.patches import around, patch
 
 MAX_TEXT_CHARS = 16_000
 """Longer tracebacks are shortened, because the size of a message to the agent is limited."""
@@ -91,8 +93,12 @@ def strip_own_frames(error: BaseException) -> None:
 
 def hide_traceback(error: BaseException) -> None:
     """Print nothing if this error ends the script. The script can still catch it."""
-    hook = sys.excepthook
-    sys.excepthook = lambda kind, its, frames: None if its is error else hook(kind, its, frames)
+
+    def show_others(hook: Any, kind: Any, raised: BaseException, frames: Any) -> None:
+        if raised is not error:
+            hook(kind, raised, frames)
+
+    patch(sys, "excepthook", around(show_others))
 
 
 def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:

@@ -27,6 +27,7 @@ from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.frameworks import accelerate, fabric
+from resilient.patches import patch
 from resilient.state.gather import gather
 from resilient.state.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
@@ -147,7 +148,6 @@ class PlainJob:
 
     def _follow(self, loader: Any) -> None:
         """Count the steps in the loop over a loader, which Accelerate may have created."""
-        iterate = type(loader).__iter__
 
         def batches(its: Any) -> Iterator[Any]:
             for batch in iterate(its):
@@ -157,7 +157,7 @@ class PlainJob:
                     if self.step >= self._max_steps:
                         return
 
-        type(loader).__iter__ = batches
+        iterate = patch(type(loader), "__iter__", lambda _: batches)
 
     def adapt(self, trainer: Any, **objects: Any) -> None:
         def protect(*_: Any) -> None:  # the trainer has created its optimizers by now

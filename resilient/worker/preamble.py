@@ -25,7 +25,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection
-from contextlib import closing
+from contextlib import ExitStack, closing
 from typing import Any
 
 from resilient.control.cluster.hang_detector import Sight
@@ -35,6 +35,7 @@ from resilient.imports import is_of_script
 from resilient.ipc.page import Page
 from resilient.ipc.startup import Handover
 from resilient.ipc.wire import Start
+from resilient.patches import around, patch
 from resilient.stderr import write
 
 _rank_read: int | None = None
@@ -42,9 +43,8 @@ _rank_read: int | None = None
 
 _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 """Modules through which `os.environ.get` and `os.getenv` read a variable."""
-_PLAIN = type(os.environ)
 
-_undo: list[Callable[[], None]] = []
+_preamble = ExitStack()
 
 
 def begin(handover: Handover, variables: Collection[str], wait: Callable[[], None]) -> None:
@@ -55,6 +55,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
         wait: waits until this worker has a rank, and sets these variables.
     """
     pid, lock = os.getpid(), threading.RLock()
+    below, watched = type(os.environ), set(variables)
 
     def needs_rank(what: str) -> None:
         with lock:
@@ -67,19 +68,22 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
                     os._exit(NEEDS_RANK)
                 wait()
 
-    class Environment(_PLAIN):  # type: ignore[misc, valid-type]
+    class Environment(below):  # type: ignore[misc, valid-type]
         def __getitem__(self, key: str) -> str:
-            if key in variables:
+            if key in watched:
                 frame = sys._getframe(1)
                 while frame.f_back is not None and frame.f_globals.get("__name__") in _OS_MODULES:
                     frame = frame.f_back
                 if is_of_script(frame):
                     needs_rank(f"{frame.f_code.co_filename}:{frame.f_lineno} reads {key}")
                     _note(key)
-            return _PLAIN.__getitem__(self, key)  # type: ignore[no-any-return]
+            return below.__getitem__(self, key)  # type: ignore[no-any-return]
 
-    os.environ.__class__ = Environment
-    _undo.append(lambda: setattr(os.environ, "__class__", _PLAIN))
+    patch(os.environ, "__class__", lambda _: Environment)
+    _preamble.callback(
+        patch, os.environ, "__class__", lambda its: below if its is Environment else its
+    )
+    _preamble.callback(watched.clear)  # a library may have derived its own class from this one
     _report_debugger(handover.page_fd)
     if handover.is_late:
         _replace_init(needs_rank)
@@ -87,8 +91,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
 
 def end() -> None:
     """Stop watching, because the train function is called."""
-    while _undo:
-        _undo.pop()()
+    _preamble.close()
 
 
 def is_stale(start: Start) -> bool:
@@ -125,9 +128,9 @@ def _report_debugger(page_fd: int) -> None:
     """Show on the progress page when the script is at the prompt of `pdb` or of a subclass."""
     import pdb
 
-    interaction, pid = pdb.Pdb.interaction, os.getpid()
+    pid = os.getpid()
 
-    def interact(*args: Any, **kwargs: Any) -> Any:
+    def interact(interaction: Any, *args: Any, **kwargs: Any) -> Any:
         if os.getpid() != pid:
             return interaction(*args, **kwargs)
         with closing(Page(os.dup(page_fd))) as page:
@@ -137,22 +140,22 @@ def _report_debugger(page_fd: int) -> None:
             finally:
                 page.show(Sight())
 
-    pdb.Pdb.interaction = interact  # type: ignore[method-assign]
-    _undo.append(lambda: setattr(pdb.Pdb, "interaction", interaction))
+    patch(pdb.Pdb, "interaction", around(interact), until=_preamble)
 
 
 def _replace_init(needs_rank: Callable[[str], None]) -> None:
     """Let `init_process_group` create a group without connections, in whichever module."""
     from resilient.devices import groups
 
-    def join(*args: Any, **kwargs: Any) -> None:
-        if not _undo or kwargs.get("world_size") == 1:
-            groups.init_of_torch(*args, **kwargs)
+    def join(init: Any, *args: Any, **kwargs: Any) -> None:
+        # The patch of a library may lead from one module to another, and so come here again.
+        if kwargs.get("world_size") == 1 or args[:1] == ("unconnected",):
+            init(*args, **kwargs)
             return
         needs_rank("the script calls init_process_group")
         _note("RANK")
         groups.note_timeout(*args, **kwargs)
-        groups.join_unconnected(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+        groups.join_unconnected(init, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
 
-    groups.rebind_init(groups.init_of_torch, join)
-    _undo.append(lambda: groups.rebind_init(join, groups.init_of_torch))
+    for module in groups.importers("init_process_group"):
+        patch(module, "init_process_group", around(join), until=_preamble)

@@ -27,9 +27,11 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.imports import user_line
 from resilient.ipc import wire
 from resilient.ipc.page import Page
+from resilient.patches import patch
 from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp
+from resilient.torch_private.names import REHEARSAL
 from resilient.torch_private.process_groups import join_fake_group
 from resilient.training.call import TrainCall
 from resilient.training.context import NoAgent, ProcessContext
@@ -83,6 +85,8 @@ def rehearse(
     exact: bool,
 ) -> None:
     """Call the train function up to its first optimizer step. An error only prints a line."""
+    if not REHEARSAL.is_usable():
+        return
     director = _Director(has_order)
     context = ProcessContext(director, make_state(director.page), Injector(None), exact=exact)
     context.first_world_size = order.first_world_size
@@ -95,6 +99,7 @@ def rehearse(
     generators, excepthook = context.random_state.read(), sys.excepthook
     watch_meshes()
     join_fake_group(rank, world_size)
+    patch(sys, "excepthook", lambda _: excepthook)  # torch has added the rank to it
     call = _RehearsedCall(context, generation, torch.device("cpu"))
     call.end = director.end
     try:
@@ -110,6 +115,5 @@ def rehearse(
     groups.leave()
     director.page.close()
     context.random_state.write(generators)
-    sys.excepthook = excepthook  # torch has added the rank to it
     del call, context
     gc.collect()  # a waiting spare must not keep the model

@@ -63,6 +63,7 @@ from resilient.state.protect import Protected, disk_module
 from resilient.state.rank_state import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
+from resilient.torch_private.names import FILLS
 from resilient.torch_private.tensors import deterministic_kernels
 from resilient.training import sections, starts
 from resilient.training.call import TrainCall
@@ -578,6 +579,7 @@ class _Worker:
         taken_over = new_process.continue_order(self._client.handover.state_file, self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
         gloo.freeze_gc_in_forked_children()
+        fills.try_out()
         self._watcher = Watcher(client.page)
         timeouts.note_default_group()
         self._open(reports=taken_over is None and not is_ready)
@@ -696,7 +698,8 @@ class _Worker:
                 preamble.check(start)
             call = self._join(start, predecessor)
             call.seed_generators(self._unseeded, start.seed)
-            call.fills.begin()
+            if FILLS.is_usable():
+                call.fills.begin()
             self._function(call)
             call.finish()
         except BaseException as error:

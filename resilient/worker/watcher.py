@@ -34,6 +34,7 @@ from resilient.data.workers import Loader
 from resilient.devices import timeouts
 from resilient.ipc.page import Page
 from resilient.torch_private import flight_recorder, waits
+from resilient.torch_private.names import FLIGHT_RECORDER
 from resilient.training.votes import Votes
 
 LOOK_EVERY_S = 0.25
@@ -124,7 +125,7 @@ class Watcher:
 
     def _ask(self, answer: futures.Future[bool]) -> None:
         has_work = False  # an error shows nothing
-        with suppress(Exception):
+        with FLIGHT_RECORDER.attempt():
             name = flight_recorder.unfinished_collective(self._entered_unix_ns)
             # A pipeline begins to send and to receive long before it waits for this.
             has_work = bool(name) and not name.startswith(("send", "recv", "coalesced"))

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import ast
 import functools
+import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
+from resilient.frameworks import names as framework_names
+from resilient.private_names import Feature
+from resilient.torch_private import names as torch_names
 from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -112,6 +117,130 @@ def private_attributes_of_torch() -> set[str]:
         code = getattr(each.__init__, "__code__", None)
         names |= set(code.co_names if code else ())
     return {name for name in names if name.startswith("_") and not name.startswith("__")}
+
+
+UNCHECKED_NAMES = {
+    "_current_frames",  # Python documents it
+    "_Function",  # a type variable of our own
+    *("_scheduler", "_num_steps"),  # the attributes of our own `_Repeated`
+    "_group_end",  # only NCCL has it
+    "_set_storage_data_ptr_access_error_msg",  # it improves a message in builds for GPUs
+    # Older releases lack these names, so the contract tests of the frameworks check them.
+    *("_initial_global_step", "_defer_save_until_validation"),
+}
+
+
+@pytest.mark.parametrize("package", ["torch_private", "frameworks"])
+def test_the_start_checks_each_private_name(package: str) -> None:
+    module = torch_names if package == "torch_private" else framework_names
+    values = [its for name, its in vars(module).items() if name.isupper()]
+    if module is framework_names:
+        values.append(framework_names.of_lightning("lightning"))
+    tables = [its.names if isinstance(its, Feature) else its for its in values]
+    listed = {*re.findall(r"\w+", repr(tables)), *UNCHECKED_NAMES}
+    used = {name for path in sources("resilient", package) for name in foreign_names(path)}
+    private = {name for name in used if re.fullmatch(r"_[A-Za-z]\w*", name)}
+    assert len(private) > 20
+    assert private <= listed, f"add {private - listed} to resilient/{package}/names.py"
+
+
+def foreign_names(path: Path) -> Iterator[str]:
+    """Yield the imports, the strings, and the attributes that are not those of our own classes."""
+    yield from (part for name in imported_modules(path) for part in name.split("."))
+    of_torch = names_of_torch(path)
+    for node in nodes_of(path):
+        if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
+            yield node.attr
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+            yield node.value
+        elif isinstance(node, ast.ClassDef) and of_torch & set(map(root_of, node.bases)):
+            yield from re.findall(r"self\.(\w+)", ast.unparse(node))
+    for node in nodes_of(path)[0].body:  # type: ignore[attr-defined]
+        if isinstance(node, ast.FunctionDef):  # its `self` is the object of a patched method
+            yield from re.findall(r"self\.(\w+)", ast.unparse(node))
+
+
+def root_of(node: ast.AST) -> str:
+    return re.split(r"\W", ast.unparse(node).removeprefix("vars("))[0]
+
+
+NO_PATCHES = {
+    # These are data, and no functions.
+    *("bootstrap.py: sys.argv", "bootstrap.py: sys.*", "cli.py: sys.*"),
+    *("hugepages.py: madvise.argtypes", "process_groups.py: world.group_count"),
+    "data_loader.py: signal_handling._SIGCHLD_handler_set",
+    "tensors.py: torch.backends.cudnn.benchmark",
+    "scratch.py: multiprocessing.current_process()._config['tempdir']",
+    # These objects or attributes are our own.
+    *("loader.py: self.sampler.set_epoch", "splitting.py: vars(value)"),
+    *("accelerate.py: accelerator.before_save", "web.py: paths['/metrics']"),
+    *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
+    *("steps.py: self._context.step", "steps.py: context.step"),
+    # Each call of the train function begins with the first values, because its rank may change.
+    *("train.py: builtins.print", "train.py: sys.stdout", "train.py: sys.stderr"),
+    # This notices a call that is refused. It leaves an object with a patch alone.
+    "prefetch.py: its['set_epoch']",
+}
+
+
+def test_all_patches_go_through_one_function() -> None:
+    """Otherwise they would remove the patches of other libraries."""
+    paths = {*sources("resilient"), *sources("launcher")} - {ROOT / "resilient" / "patches.py"}
+    found = {f"{path.name}: {its}" for path in paths for its in possible_patches(nodes_of(path))}
+    assert not found - NO_PATCHES, "use resilient.patches.patch"
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "import torch; torch.amp.GradScaler.step = step",
+        "from torch import nn; kind: Any = nn.Module; setattr(kind, name, value)",
+        "from torch import nn; vars(nn).update(Linear=value)",
+        "type(loader).__iter__ = value",
+        "def run(): old, trainer.fit = trainer.fit, self.run",
+        "stream.wait = reported(stream.wait)",
+        "names['step'] = lambda: None",
+    ],
+)
+def test_the_search_for_patches_finds(source: str) -> None:
+    assert list(possible_patches(list(ast.walk(ast.parse(source)))))
+
+
+def possible_patches(nodes: list[ast.AST]) -> Iterator[str]:
+    """Yield what is assigned in another package, and the attributes that get a function."""
+    foreign = {"type"} | {
+        (alias.asname or alias.name).split(".")[0]
+        for node in nodes
+        if isinstance(node, (ast.Import, ast.ImportFrom))
+        and not (getattr(node, "module", None) or "").startswith("resilient")
+        for alias in node.names
+    }
+    plain_data = r"self\.\w+($|\[)|(os|sys)\.\w+\[|\(|(?!vars\(|.*__dict__).*\[\w+\]$"
+    statements = [its for its in nodes if type(its) in (ast.Assign, ast.AnnAssign, ast.Call)]
+    functions = {its.name for its in nodes if isinstance(its, ast.FunctionDef)}
+    for target, value in (pair for node in statements for pair in assignments_in(node)):
+        if isinstance(target, ast.Name):
+            if isinstance(value, ast.Attribute) and root_of(value) in foreign:
+                foreign.add(target.id)
+        elif not re.match(plain_data, place := ast.unparse(target)):
+            text = ast.unparse(value).removeprefix("self.")
+            is_function = text in functions or text.startswith(("lambda", "functools."))
+            if is_function or root_of(target) in foreign or text.endswith(f"({place})"):
+                yield place
+
+
+def assignments_in(node: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield each target of a statement or a call, with its value."""
+    if isinstance(node, (ast.Assign, ast.AnnAssign)) and node.value:
+        for target in getattr(node, "targets", None) or [node.target]:  # type: ignore[union-attr]
+            targets = getattr(target, "elts", [target])
+            values = getattr(node.value, "elts", [node.value] * len(targets))
+            yield from zip(targets, values, strict=False)
+    elif is_call(node) and getattr(node.func, "id", "") == "setattr":
+        yield ast.Attribute(node.args[0], "*"), node.args[2]
+    elif is_call(node) and getattr(node.func, "attr", "") == "update":
+        is_of_object = re.search(r"^vars\(|\.__dict__$", ast.unparse(node.func.value))
+        yield from ((node.func.value, its) for its in (*node.args, *node.keywords) if is_of_object)
 
 
 def test_every_message_is_written_where_it_cannot_raise() -> None:

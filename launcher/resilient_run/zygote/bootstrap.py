@@ -36,6 +36,7 @@ from msgspec.structs import replace
 from resilient import imports
 from resilient.ipc import startup, wire
 from resilient.ipc.page import Page
+from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.stderr import write
 from resilient_run.workers.environment import OF_A_RANK
@@ -254,7 +255,7 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
         # interpreter does this if nothing catches the exception. Its own traceback would contain
         # this file, so the excepthook is silenced.
         _report(error, time.monotonic() - started_s)
-        sys.excepthook = lambda *_: None
+        patch(sys, "excepthook", lambda _: lambda *_: None)
         raise
     except BaseException as error:
         cause = error

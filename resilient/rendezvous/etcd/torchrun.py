@@ -32,7 +32,9 @@ from urllib.parse import quote
 import msgspec
 
 from resilient.errors import ConfigError, RendezvousError
+from resilient.private_names import require
 from resilient.rendezvous.etcd.options import connect, etcd_options
+from resilient.torch_private.names import NEEDED_BY_TORCHRUN
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
@@ -127,7 +129,7 @@ class EtcdBackend(RendezvousBackend):
         """Return a pickle of torch's state with the attributes that etcd has in JSON."""
         from torch.distributed.elastic.rendezvous import RendezvousStateError
 
-        from resilient.torch_private.elastic import NodeDesc, RendezvousState
+        from resilient.torch_private.torchrun_handler import NodeDesc, RendezvousState
 
         def node(stored: TorchrunNode) -> NodeDesc:
             return NodeDesc(stored.addr, stored.pid, stored.local_id)
@@ -163,12 +165,13 @@ def create_handler(params: RendezvousParameters) -> RendezvousHandler:
     """Create a rendezvous handler from the options of torchrun. Does not wait for etcd.
 
     Raises:
-        ConfigError: an option is wrong, or grpcio is not installed.
+        ConfigError: an option is wrong, grpcio is not installed, or torch is not supported.
     """
     from torch.distributed import TCPStore
     from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousTimeout
 
-    from resilient.torch_private.elastic import AgentStoreHandler
+    require(NEEDED_BY_TORCHRUN)
+    from resilient.torch_private.torchrun_handler import AgentStoreHandler
 
     if params.run_id in ("", "none"):
         raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")

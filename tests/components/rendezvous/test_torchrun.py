@@ -26,7 +26,7 @@ from torch.distributed.elastic.rendezvous import (
 
 from resilient.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
 from resilient.rendezvous.etcd.torchrun import EtcdBackend, create_handler
-from resilient.torch_private.elastic import NodeDesc, RendezvousState
+from resilient.torch_private.torchrun_handler import NodeDesc, RendezvousState
 from tests.components.rendezvous import etcd_server
 
 KEY = "/resilient/torchrun/x"

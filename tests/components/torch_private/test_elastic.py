@@ -13,7 +13,7 @@ from torch.numa import binding
 
 from resilient.rendezvous.etcd.torchrun import TorchrunNode, TorchrunState
 from resilient.torch_private import elastic
-from resilient.torch_private.elastic import AgentStoreHandler, NodeDesc, RendezvousState
+from resilient.torch_private.torchrun_handler import AgentStoreHandler, NodeDesc, RendezvousState
 
 
 class InMemory(RendezvousBackend):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 from collections.abc import Iterator
 from multiprocessing import process
@@ -17,7 +18,8 @@ from resilient_run.zygote import scratch
 def torch_never_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let torch look after its data workers so rarely that a test which needs that never ends."""
     monkeypatch.setattr(_utils, "MP_STATUS_CHECK_INTERVAL", 1000.0)
-    monkeypatch.setattr(_MultiProcessingDataLoaderIter._try_get_data, "__defaults__", (1000.0,))
+    of_torch = inspect.unwrap(_MultiProcessingDataLoaderIter._try_get_data)
+    monkeypatch.setattr(of_torch, "__defaults__", (1000.0,))
 
 
 @pytest.fixture(scope="session", autouse=True)

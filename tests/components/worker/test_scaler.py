@@ -27,6 +27,8 @@ INFINITE_SAMPLE = 9  # in the second batch
 
 def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     """Batches of 8 + 8 + 8 + 2 samples: the last one has samples for one rank only."""
+    below, calls = torch.amp.GradScaler.step, []
+    torch.amp.GradScaler.step = of_library = lambda *args: calls.append(below(*args))
     client = NoAgent()
     context = ProcessContext(
         client, Protected(client.page), Injector(None), first_world_size=NUM_REPLICAS
@@ -59,6 +61,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     call.finish()
     step = job.step
     call.close()
+    assert len(calls) == len(seen) and torch.amp.GradScaler.step is of_library
     return step, seen, [p.detach().clone() for p in model.parameters()]
 
 

@@ -174,8 +174,10 @@ def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: 
 
 
 def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
+    """The job also has patches of libraries, and a torch that cannot put fills off."""
+    habits = "swallow wait:0:3:5 libraries other-torch"
     with Agent(tmp_path, warm) as agent:
-        workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY="swallow wait:0:3:5")
+        workers = agent.launch(TOY, 5, OUT=str(tmp_path), TOY=habits)
         ranks = workers[:4]
         agent.start(0, ranks)
         agent.wait(lambda: ranks[0].page.read().step >= 5, "step 5")
@@ -188,6 +190,9 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         resume_point = resume_point_of(reports, ranks[:3], new)
         agent.start(1, new, resume_point, predecessors={3: ranks[3].page})
         finish(agent, 1, new, tmp_path, unbroken)
+    once = ["group", "late", "early"]
+    assert sorted(lines(tmp_path, "calls")) == [[*once * count, "wait"] for count in (2, 2, 2, 1)]
+    assert ranks[0].log.read_text().count("initialises the weights again") == 1
 
 
 @pytest.mark.parametrize("at", [slow("joining"), slow("building"), "restoring"])

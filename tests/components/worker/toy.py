@@ -57,6 +57,25 @@ def digest(module: nn.Module) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
+def patch_like_a_library(owner: object, name: str, label: str) -> None:
+    below = getattr(owner, name)
+
+    def note_and_call(*args: object, **kwargs: object) -> object:
+        CALLS.append(label)
+        return below(*args, **kwargs)
+
+    setattr(owner, name, note_and_call)
+
+
+CALLS: list[str] = []
+if "libraries" in TOY:
+    patch_like_a_library(DDP, "__init__", "early")
+    patch_like_a_library(dist, "init_process_group", "group")
+    patch_like_a_library(dist.Work, "wait", "wait")
+if "other-torch" in TOY:
+    del torch._C._set_throw_on_mutable_data_ptr, torch._C._len_torch_function_stack
+
+
 @resilient.train
 def main(job: resilient.Job) -> None:
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {job.world_size}")
@@ -66,6 +85,11 @@ def main(job: resilient.Job) -> None:
     net = job.build(build_net)
     if "own-init" in TOY:
         nn.init.normal_(net[0].weight, std=0.1)
+    if "libraries" in TOY:
+        dist.init_process_group("gloo")
+        dist.barrier()
+        if "late" not in CALLS:
+            patch_like_a_library(DDP, "__init__", "late")
     model = DDP(net)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     loader = job.loader(SAMPLES, 6, shuffle=True, num_replicas=4)
@@ -120,5 +144,6 @@ def train(job: resilient.Job, model: nn.Module, optimizer: torch.optim.Optimizer
 torch.manual_seed(1)
 main()
 assert not dist.is_initialized()
+tell("calls", " ".join(its for its in CALLS if its != "wait") + " wait" * ("wait" in CALLS))
 tell("after", f"{os.getpid()}")
 sys.stdout.flush()

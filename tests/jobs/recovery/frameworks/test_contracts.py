@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
+from resilient.frameworks.names import TRAINER
 from tests.components.worker.harness import run_alone
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
@@ -123,6 +124,7 @@ def check_lightning(out: str) -> None:
     import lightning
     from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 
+    assert not lightning.pytorch.callbacks.ModelCheckpoint()._defer_save_until_validation
     sampler, sums = SequentialSampler([0]), []
     assert DistributedSamplerWrapper(sampler, num_replicas=2, rank=0).dataset._sampler is sampler
 
@@ -158,6 +160,9 @@ def check_refusals(out: str) -> None:
             job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
         with pytest.raises(resilient.ConfigError, match="a loader of Fabric counts the epochs"):
             job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])))
+        TRAINER["transformers/trainer"] += " _gone"
+        with pytest.raises(resilient.ConfigError, match="release of transformers lacks _gone"):
+            job.adapt(trainer)
         sys.modules["transformers"].__version__ = "4.57.0"
         with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):
             job.adapt(trainer)

@@ -1,0 +1,150 @@
+"""The private names of torch that we use; resilient/private_names.py explains the tables.
+
+A test fails if this package uses a name that no table has. This module itself imports nothing of
+torch, so it works with any release.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from contextlib import suppress
+from typing import Any
+
+from resilient.private_names import Feature, Names, require, unsupported
+
+WORLD_TABLES = (
+    *("pg_map", "pg_names", "pg_group_ranks", "pg_backend_config", "pg_to_tag", "tags_to_pg"),
+    *("pg_coalesce_state", "comms", "pg_flight_recorder_hooks"),
+)
+"""The tables in which torch keeps its process groups. The end of a generation clears them.
+The last one is new in torch 2.15."""
+
+NEEDED: Names = {
+    # data_loader.py
+    "torch.utils.data._utils:pin_memory": "pin_memory",
+    "torch.utils.data._utils:signal_handling": "_SIGCHLD_handler_set _remove_worker_pids",
+    "torch.utils.data._utils:worker": "_generate_state",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_try_get_data",
+    "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
+    "_pin_memory_thread _pin_memory_thread_done_event _shutdown _worker_pids_set "
+    "_worker_result_queue _workers _workers_status",
+    "multiprocessing.connection:Connection": "_recv",
+    "multiprocessing/queues": "_reader",
+    # ddp.py
+    "torch.nn.parallel:DistributedDataParallel": "_check_reducer_finalized _ddp_init_helper "
+    "_sync_buffers",
+    "torch/nn/parallel/distributed": "_has_rebuilt_buckets _use_python_reducer "
+    "forward_sync_buffers",
+    "torch.distributed:Reducer": "_push_all_rebuilt_params _rebuild_buckets _remove_autograd_hooks",
+    "torch.distributed.utils:": "_sync_params_and_buffers",
+    # elastic.py
+    "torch/distributed/elastic/rendezvous/utils": "_parse_rendezvous_config",
+    "torch/distributed/run": "_get_logs_specs_class",
+    # process_groups.py and gloo.py
+    "torch.distributed.distributed_c10d:": "_new_process_group_helper "
+    "_unregister_all_process_groups _update_default_pg",
+    "torch.distributed.distributed_c10d:_world": " ".join(("group_count", *WORLD_TABLES[:-1])),
+    "torch.distributed:DeviceMesh": "_unflatten",
+    "torch.distributed:ProcessGroup": "_device_types _get_backend _get_sequence_number_for_group",
+    "torch.distributed:ProcessGroupGloo": "options",
+    "torch.distributed:ProcessGroupGloo._Options": "_timeout",
+    "torch.distributed:Work": "_get_op_type",
+    "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
+    # tensors.py, and `plain_storage` of interception.py
+    "torch:": "_assert_async _disable_dynamo",
+    "torch:Tensor": "_lazy_clone _version",
+    "torch:UntypedStorage": "_cdata",
+    "torch:_C": "DisableTorchFunction PyTorchFileReader _current_autograd_node "
+    "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
+    "_is_cow_tensor _set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
+    "_storage_Use_Count",
+    "torch:_C._functorch": "is_functorch_wrapped_tensor",
+    "torch.autograd:Variable._execution_engine": "queue_callback",
+    "torch.utils._python_dispatch:": "is_traceable_wrapper_subclass",
+    "torch.utils._pytree:": "tree_leaves tree_map",
+    "torch/_dynamo/eval_frame": "_orig_mod",
+    "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
+    "_lazy_init_scale_growth_tracker _scale",
+    "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
+    "torch/distributed/checkpoint/filesystem": "_slice_file",
+    "torch/distributed/tensor/_api": "_local_tensor _spec",
+    "torch/distributed/tensor/placement_types": "_StridedShard",
+    "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters",
+    "torch/optim/optimizer": "_optimizer_step_pre_hooks hooked",
+    # waits.py
+    "torch:_C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
+    "torch:ops._c10d_functional.wait_tensor.default": "_op_dk",
+}
+
+NEEDED_BY_TORCHRUN: Names = {
+    "torch/distributed/elastic/rendezvous/dynamic_rendezvous": "_NodeDesc _RendezvousState "
+    "_bootstrap_store_info _get_store _shared_tcp_store_server _state_holder _store _this_node "
+    "_wrap_store",
+}
+"""The names of torchrun_handler.py, which only `torchrun --rdzv-backend etcd3` uses."""
+
+FILLS = Feature(
+    "each recovery initialises the weights again, which takes longer",
+    {
+        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _construct_storage_from_data_pointer "
+        "_get_tracing_state _len_torch_dispatch_stack _len_torch_function_stack "
+        "_pop_torch_function_stack _push_on_torch_function_stack _set_throw_on_mutable_data_ptr "
+        "_set_tracing_state",
+        "torch:UntypedStorage": "_swap_data_ptr_",
+        "torch.nn.init:": "_no_grad_trunc_normal_",
+        "torch.nn.modules.module:": "_has_any_global_hook",
+        "torch/_dynamo/eval_frame": "_callback_from_stance",
+    },
+)
+FLIGHT_RECORDER = Feature(
+    "the flight recorder cannot show in which collective a rank waits",
+    {"torch:_C._distributed_c10d": "_WorkerServer"},
+)
+KEPT_BACK_ENDS = Feature(
+    "an unmodified script may hang in gloo at its end, as with torchrun",
+    {"torch.distributed:ProcessGroup": "_register_backend"},
+)
+NUMA_BINDING = Feature(
+    "--numa-binding has no effect",
+    {"torch/numa/binding": "_maybe_apply_numa_binding_to_current_process"},
+)
+REHEARSAL = Feature(
+    "--rehearse has no effect",
+    {
+        "torch.distributed:": "_register_comm_hook",
+        "torch/testing/_internal/distributed/fake_pg": "FakeStore",
+    },
+)
+QUIET_SCHEDULERS = Feature(
+    "a scheduler may warn about the order of the steps after a recovery",
+    {"torch/optim/lr_scheduler": "_opt_called"},
+)
+WAITS_IN_BACKWARD = Feature(
+    "the stack of an unmodified script does not show that it waits for gradients",
+    {"torch.autograd.graph:": "_engine_run_backward"},
+)
+
+
+def check_torch() -> None:
+    """Check torch before any other module of this package is imported.
+
+    The features that belong to an option are checked only if the job uses them.
+
+    Raises:
+        ConfigError: a job could not recover safely with this release.
+    """
+    require(NEEDED)
+    world = pkgutil.resolve_name("torch.distributed.distributed_c10d:_world")
+    known = (*WORLD_TABLES, "pg_config_info")  # torch computes the last one from the others
+    for name in dir(world):
+        is_new = not name.startswith("__") and name.lstrip("_") not in known
+        if is_new and _is_table(world, name):
+            raise unsupported(f"has the unknown table {name} of process groups", "torch")
+    for feature in (FILLS, FLIGHT_RECORDER, KEPT_BACK_ENDS, QUIET_SCHEDULERS, WAITS_IN_BACKWARD):
+        feature.is_usable()
+
+
+def _is_table(world: Any, name: str) -> bool:
+    with suppress(Exception):  # a property that computes something may need a process group
+        return hasattr(getattr(world, name), "clear")
+    return False
