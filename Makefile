@@ -35,7 +35,7 @@ export PYTHONDONTWRITEBYTECODE :=
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 help:
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-16s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-20s %s\n", $$1, $$2 }' Makefile
 
 demo: $(VENV)/.run ## kill ranks under torchrun and under resilient-run, and compare
 	@$(BIN)/python examples/demo.py
@@ -101,6 +101,28 @@ test-gpu-all: gpu-venv ## run all tests that can run on GPUs
 gpu-venv: $(GPU_VENV)/.gpu
 	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(<D))/bin/python)
 
+# The targets test-next-* upgrade an environment of their own beyond all pins and upper bounds.
+UPGRADE = $(<D)/bin/python tests/support/newest.py
+NIGHTLY_INDEX ?= https://download.pytorch.org/whl/nightly
+# This is the release of CUDA that `pip install torch` brings.
+NIGHTLY_CUDA ?= cu132
+TORCH_CONTRACTS := $(addprefix tests/components/,torch_private state worker rendezvous/test_torchrun.py) \
+  tests/jobs/equivalence
+
+test-next-torch: .venv-next-torch/.dev ## run the contract tests with the nightly build of torch
+	$(UPGRADE) --nightly $(NIGHTLY_INDEX)/cpu torch
+	$(PYTEST) $(PARALLEL) -m 'not nightly and not frameworks' $(TORCH_CONTRACTS)
+
+test-next-nccl: .venv-next-nccl/.gpu ## test the aborts of NCCL with the nightly CUDA build of torch
+	$(UPGRADE) --nightly $(NIGHTLY_INDEX)/$(NIGHTLY_CUDA) torch
+	+@$(EACH) GPU_VENV=$(<D) gpu-venv
+	$(<D)/bin/python -c 'import torch; assert torch.cuda.device_count() > 1, "the tests would be skipped"'
+	$(PYTEST) --device cuda tests/gpu/test_nccl.py
+
+test-next-frameworks: .venv-next-frameworks/.frameworks ## test the newest releases of the frameworks
+	$(UPGRADE) transformers accelerate lightning pytorch-lightning trl datasets peft torchdata
+	$(PYTEST) -n 3 --dist worksteal -m 'not nightly and frameworks' tests/jobs
+
 # The variable hides a banner about the future of mkdocs.
 docs: .venv-docs/.docs ## build the documentation site in build/site
 	@NO_MKDOCS_2_WARNING=1 $(<D)/bin/mkdocs build --strict --quiet --config-file docs/site/mkdocs.yml
@@ -114,7 +136,7 @@ bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs 
 	$(<D)/bin/python bench/ray_train.py
 
 clean: ## remove everything that these targets have created
-	rm -rf .venv $(addprefix .venv-,torch-* frameworks ray gpu* emulator* docs slurm kubernetes)
+	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* docs slurm kubernetes)
 	rm -rf build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
@@ -141,7 +163,8 @@ CHECK_PYTHON = \
 # environment changes, and the next set-up empties an environment in which it finds this file. That
 # also holds for a target that is up to date, because .run and .dev share an environment.
 .SECONDEXPANSION:
-$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks $(GPU_VENV)/.gpu .venv-docs/.docs: \
+$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-docs/.docs \
+  $(sort $(GPU_VENV)/.gpu .venv-next-nccl/.gpu) .venv-next-torch/.dev .venv-next-frameworks/.frameworks: \
   pyproject.toml constraints.txt $$(if $$(wildcard $$(@D)/.unfinished),unfinished)
 	@test ! -e $(@D)/.unfinished -a -x $(@D)/bin/python -a -x $(@D)/bin/pip || { $(CHECK_PYTHON); }
 	@if test -e $(@D)/.unfinished; then echo 'setting up $(@D) from the start, because its last set-up did not finish'; \

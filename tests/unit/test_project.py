@@ -13,11 +13,12 @@ import shutil
 import signal
 import subprocess
 import sys
+from datetime import date
 from pathlib import Path
 
 import pytest
 
-from tests.support import commands
+from tests.support import commands, newest
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -41,6 +42,20 @@ def test_the_torch_of_the_matrix_reaches_the_tests() -> None:
     recipes = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
     assert "torch==9.9.9/' constraints.txt >.venv-torch-9.9.9/constraints.txt" in recipes
     assert ".venv-torch-9.9.9/bin/python -m pytest" in recipes
+
+
+def test_the_weekly_workflow_runs_each_target_for_new_releases() -> None:
+    targets = re.findall(r"^(test-next-[a-z]+):", (ROOT / "Makefile").read_text(), re.M)
+    assert f"target: [{', '.join(targets)}]" in (ROOT / ".github/workflows/weekly.yml").read_text()
+
+
+def test_an_old_version_does_not_pass_for_the_newest_one() -> None:
+    assert newest.problem_of("5.4.0", "6.0.0", is_nightly=False) == "the index has 6.0.0"
+    assert not newest.problem_of("6.0.0", "6.0.0", is_nightly=False)
+    fresh = f"3.0.0.dev{date.today():%Y%m%d}+cpu"
+    assert not newest.problem_of(fresh, fresh, is_nightly=True)
+    for old in ("3.0.0", "3.0.0.dev20200101+cpu"):
+        assert "no nightly build" in newest.problem_of(old, old, is_nightly=True)
 
 
 # Each stand-in calls `reach` when it has done half of its work. If STOP names this point, it kills
