@@ -6,15 +6,18 @@ of such an *alias* would not follow the model after a restore. So the saved stat
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from operator import is_
 from typing import Any
 
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
 from resilient.torch_private.interception import plain_storage
+from resilient.torch_private.tensors import module_buffers, module_dicts
 
 _ITSELF, _DETACHED, _ID = "<resilient.tensor> ", "<resilient.detached> ", "<resilient.id> "
+_Place = tuple[nn.Module, str]  # a submodule, and the name of its attribute
 
 
 class Aliases:
@@ -25,20 +28,44 @@ class Aliases:
     """
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
-        self._places: dict[str, tuple[nn.Module, str]] = {}  # a script may replace the tensor
+        self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        self.follow_modules()
+
+    def follow_modules(self) -> None:
+        """Find all tensors, because the script may have replaced parameters or submodules."""
+        modules = self._modules.items()
+        self._owners = [its for name, top in modules for its in top.named_modules(prefix=name)]
+        self._buffer_dicts = [module_buffers(owner) for _, owner in self._owners]
+        self._parameters = self._entries_in(module_dicts(owner)[0] for _, owner in self._owners)
+        self._make_tables()
+
+    def follow_buffers(self) -> None:
+        """Find the new buffers. A module may replace them in each step, so this must be cheap."""
+        buffers = self._read_buffers()
+        if len(buffers) != len(self._buffers) or not all(map(is_, buffers, self._buffers)):
+            self._make_tables()
+
+    def _read_buffers(self) -> list[Any]:
+        return [buffer for its in filter(None, self._buffer_dicts) for buffer in its.values()]
+
+    def _entries_in(self, dicts: Iterable[Any]) -> list[tuple[str, _Place, int, int]]:
+        """Return the key, the place, the id and the storage of each tensor of the submodules."""
+        return [
+            (f"{path}.{attribute}", (owner, attribute), id(tensor), storage_of(tensor))
+            for (path, owner), tensors in zip(self._owners, dicts, strict=True)
+            for attribute, tensor in tensors.items()
+            if tensor is not None
+        ]
+
+    def _make_tables(self) -> None:
+        self._buffers = self._read_buffers()
+        self._places: dict[str, _Place] = {}
         self._by_id: dict[int, str] = {}
         self._by_storage: dict[int, list[str]] = {}
-        for name, value in objects.items():
-            if isinstance(value, nn.Module):
-                for path, owner in value.named_modules(prefix=name):
-                    self._add(path, owner)
-
-    def _add(self, path: str, owner: nn.Module) -> None:
-        own = [*owner.named_parameters(recurse=False), *owner.named_buffers(recurse=False)]
-        for attribute, tensor in own:
-            self._places[key := f"{path}.{attribute}"] = owner, attribute
-            self._by_id.setdefault(id(tensor), key)
-            if storage := storage_of(tensor):
+        for key, place, number, storage in self._parameters + self._entries_in(self._buffer_dicts):
+            self._places[key] = place
+            self._by_id.setdefault(number, key)
+            if storage:
                 self._by_storage.setdefault(storage, []).append(key)
 
     def _tensor_at(self, key: str) -> Any:
@@ -72,7 +99,7 @@ class Aliases:
         """
         if type(name) is not str or not name.startswith((_ITSELF, _DETACHED, _ID)):
             return name
-        if (key := name.partition(" ")[2]) not in self._places:
+        if (key := key_of_alias(name)) not in self._places:
             raise ConfigError(
                 f"a protected object refers to {key}, which this rank does not have any more: let "
                 "the object keep the names of tensors instead"
@@ -84,6 +111,11 @@ class Aliases:
 
 
 NO_ALIASES = Aliases({})
+
+
+def key_of_alias(name: str) -> str:
+    """Return the key of the tensor for the name of an alias, such as "model.head.weight"."""
+    return name.partition(" ")[2]
 
 
 def storage_of(value: Any) -> int:

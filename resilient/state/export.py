@@ -148,15 +148,31 @@ class _Checkpoint:
         return self._unpack(node, next(i for i, tree in enumerate(self._trees) if name in tree))
 
     def _read_module(self, name: str) -> Any:
-        keys, wanted = self.modules[name], set(self.modules[name].values())
+        shard = next(i for i, tree in enumerate(self._trees) if name in tree[NAMES])
+        state = self._read_whole(self.modules[name], shard)
+        return state.get("", state)
+
+    def _read_whole(self, sources: dict[str, str], shard: int) -> Tensors:
+        """Return a parameter or buffer in place of each name. On a mesh, all shards are read."""
+        wanted = set(sources.values())
         if self._placement.tables:
             tensors = _join(self._shards, self._placement, wanted)
         else:
-            shard = next(i for i, tree in enumerate(self._trees) if name in tree[NAMES])
             tensors = read_tensors(self._shards[shard], wanted)
         _check_complete(tensors, wanted)
-        state = {key: tensors[source] for key, source in keys.items()}
-        return state.get("", state)
+        return {key: tensors[source] for key, source in sources.items()}
+
+    def _content_of(self, plain: Any, shard: int) -> Any:
+        """Return the content of a field, with the tensors to which its aliases refer."""
+        sources = {}
+
+        def note(key: str) -> None:
+            module, _, path = key.partition(".")
+            # The checkpoint has a tensor of several modules under only one name.
+            sources[key] = self.modules.get(module, {}).get(path, key)
+
+        content_of(plain, note)
+        return content_of(plain, (self._read_whole(sources, shard) if sources else {}).get)
 
     def _read_optimizer(self, name: str, node: Node) -> dict[str, Any]:
         if len(self._shards) > 1:
@@ -185,8 +201,8 @@ class _Checkpoint:
         if is_lost or (record.rank != rank and name in self._placement.owners):
             raise ConfigError(f"{self._path} lacks {name} of rank {rank}: choose another step")
         fields = {
-            key.partition(".")[2]: content_of(
-                load(data) if data else self._unpack(large[key], shard)
+            key.partition(".")[2]: self._content_of(
+                load(data) if data else self._unpack(large[key], shard), shard
             )
             for key, data in values.items()
         }

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.imports import is_script_module
 from resilient.torch_private.tensors import version_of
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
@@ -39,6 +40,8 @@ NUM_OPENED = 8
 
 _OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
 _FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
+_OF_EACH_THREAD = frozenset(vars(threading.Thread(name="unused")))
+_SIGNALLING = ("queue", "_queue", "threading", "_thread")  # the modules of queues, events and locks
 
 OPAQUE = (
     type,
@@ -56,6 +59,21 @@ OPAQUE = (
 def is_of_process(value: Any) -> bool:
     """Return whether an object serves only the process that has created it, and so is no state."""
     return issubclass(type(value), _OF_A_PROCESS) or type(value).__module__ in _FABRICS
+
+
+def script_values_in(holder: Any) -> dict[str, Any]:
+    """Return the callbacks of a `Fabric`, or the attributes that a script's subclass of `Thread`
+    has added, by name."""
+    kind = type(holder)
+    if kind.__module__ in _FABRICS:
+        return {f"callbacks.{index}": its for index, its in enumerate(holder._callbacks)}
+    if not issubclass(kind, threading.Thread) or not is_script_module(kind.__module__):
+        return {}
+    return {
+        name: its
+        for name, its in attributes_of(holder).items()
+        if name not in _OF_EACH_THREAD and type(its).__module__ not in _SIGNALLING
+    }
 
 
 def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4) -> Any:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import io
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import attrgetter, is_
 from types import SimpleNamespace
@@ -28,6 +28,7 @@ from resilient.state.marks import (
     is_of_process,
     items_of,
     mark_of,
+    script_values_in,
 )
 from resilient.state.values import (
     Converter,
@@ -255,6 +256,52 @@ class _PlainObject(Fields):
         self._attributes.write(values.get("", {}) | large)
 
 
+class LeftOutValues:
+    """Watches the values that a script keeps in the objects of its process; see `is_of_process`.
+
+    No restore writes to these values, because a running thread may use them at any time.
+
+    Args:
+        objects: the protected objects by name.
+        parts: all objects inside them by path. They are restored, also if a thread refers to them.
+        is_foreign: see `Converter`.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        parts: Mapping[str, Any],
+        is_foreign: Callable[[Any], bool],
+    ) -> None:
+        restored = set(map(id, [*objects.values(), *parts.values()]))
+        self._is_open = lambda value: id(value) not in restored and not is_foreign(value)
+        self._holders = {path: its for path, its in parts.items() if is_of_process(its)}
+        # A plain object may get a new thread at any time. A container with a new one is refused.
+        self._plain = {
+            name: its
+            for name, its in objects.items()
+            if is_plain_object(its) and not has_state_dict(its)
+        }
+        self._first = self._read_marks()
+
+    def _read_marks(self) -> dict[str, Any]:
+        holders = self._holders | {
+            f"{name}.{attribute}": its
+            for name, owner in self._plain.items()
+            for attribute, its in attributes_of(owner).items()
+            if is_of_process(its)
+        }
+        return {
+            f"{path}.{name}": mark_of(value, self._is_open)
+            for path, holder in holders.items()
+            for name, value in script_values_in(holder).items()
+        }
+
+    def changed(self) -> set[str]:
+        """Return the paths of the values that are not as the set-up has made them."""
+        return {path for path, mark in self._read_marks().items() if mark != self._first.get(path)}
+
+
 class ModuleSettings(Fields):
     """The settings of a module that the script has changed since the module was protected.
 
@@ -264,25 +311,29 @@ class ModuleSettings(Fields):
     """
 
     def __init__(self, module: nn.Module) -> None:
-        parts = dict(module.named_modules())
-        self._dicts: dict[str, Any] = {
-            path: vars(part)
-            for path, part in parts.items()
-            if not isinstance(part, DistributedDataParallel)
-        }
-        self._params = dict(module.named_parameters())
+        self._module = module
         self._metrics = {
             f"{path}.metric_state".lstrip("."): Attributes(part, _states_of_metric(part))
-            for path, part in parts.items()
+            for path, part in module.named_modules()
             if hasattr(type(part), "metric_state")
         }
-        self._num_attributes = -1
         self._keys: list[tuple[str, str]] = []  # the name and the module of each watched attribute
         self._owners: list[dict[str, Any]] = []
         self._names: list[str] = []
-        self._seen = self._look()
-        self._first = self._by_key(self._seen)
+        self.follow_module()
+        self._first = self._by_key(self._look())
         self._changed: dict[str, dict[str, Any]] = {}
+
+    def follow_module(self) -> None:
+        """Watch the submodules and the parameters that the module has now."""
+        self._dicts: dict[str, Any] = {
+            path: vars(part)
+            for path, part in self._module.named_modules()
+            if not isinstance(part, DistributedDataParallel)
+        }
+        self._params = dict(self._module.named_parameters())
+        self._num_attributes = -1
+        self._seen: list[Any] = []
 
     def _look(self) -> list[Any]:
         """Return the watched attributes, followed by `requires_grad` of each parameter. This runs

@@ -915,6 +915,7 @@ class Protected:
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
             self._registry = fresh
+            self.rank_state.follow_modules(fresh.replicated())
             self._keep_names()
 
     def _keep_names(self) -> None:

@@ -42,7 +42,7 @@ from torch.optim import Optimizer
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ipc.page import Page
 from resilient.ipc.peer_page import RecordSender
-from resilient.state.aliases import Aliases, storage_of
+from resilient.state.aliases import NO_ALIASES, Aliases, storage_of
 from resilient.state.buffers import PREFIX, ModuleBuffers
 from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import checksum
@@ -51,6 +51,7 @@ from resilient.state.marks import is_of_process
 from resilient.state.objects import (
     MAX_SMALL_BYTES,
     Fields,
+    LeftOutValues,
     ModuleSettings,
     State,
     StateDict,
@@ -230,7 +231,9 @@ class RankState:
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
         self._objects: dict[str, Fields] = {}
-        self._converter = Converter()
+        self._converter, self._aliases = Converter(), NO_ALIASES
+        self._left_out: LeftOutValues | None = None
+        self._named_left_out: set[str] = set()
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
         self._restored: _Restored  # set by `restore`
@@ -254,22 +257,15 @@ class RankState:
             ConfigError: one of the objects cannot be kept.
         """
         self._rank, self._layout, self._generation = rank, layout, generation
-        others = list(others)
-        ids, storages = set(map(id, others)), {storage_of(its) for its in others} - {0}
-
-        def is_foreign(value: Any) -> bool:
-            is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
-            is_restored = _is_or_wraps(value, ids) or storage_of(value) in storages
-            return is_own or is_restored or is_of_process(value)
-
+        self._set_foreign(list(others))
         # A reference to another protected object is no state of the object that has it.
         given = set(map(id, objects.values()))
-        aliases = Aliases(objects)
+        aliases = self._aliases = Aliases(objects)
         self._objects = {
             name: ModuleSettings(its)
             if isinstance(its, nn.Module)
             else fields_of(
-                name, its, lambda value: id(value) in given or is_foreign(value), aliases
+                name, its, lambda value: id(value) in given or self._is_foreign(value), aliases
             )
             for name, its in objects.items()
         }
@@ -279,10 +275,35 @@ class RankState:
         copied = [
             k for k, its in self._objects.items() if isinstance(its, (StateDict, ModuleBuffers))
         ]
-        self._converter = Converter(is_foreign, aliases, copied)
+        self._converter = Converter(self._is_foreign, aliases, copied)
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
+        self._left_out = LeftOutValues(objects, dict(self._converter.anchored()), self._is_foreign)
+
+    def follow_modules(self, others: Iterable[Any]) -> None:
+        """Watch the parts that the script has put into its modules since `attach`.
+
+        Args:
+            others: see `attach`.
+        """
+        # A new object can get the id of a replaced parameter, unless an anchor keeps that alive.
+        kept = [its for _, its in self._converter.anchored() if self._is_foreign(its)]
+        self._set_foreign([*others, *kept])
+        self._aliases.follow_modules()
+        for fields in self._objects.values():
+            if isinstance(fields, ModuleSettings):
+                fields.follow_module()
+
+    def _set_foreign(self, others: list[Any]) -> None:
+        self._foreign_ids = set(map(id, others))
+        self._foreign_storages = set(map(storage_of, others)) - {0}
+
+    def _is_foreign(self, value: Any) -> bool:
+        """Return whether an object is restored in another way, or is no state."""
+        is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
+        is_view = storage_of(value) in self._foreign_storages
+        return is_own or is_view or _is_or_wraps(value, self._foreign_ids) or is_of_process(value)
 
     def _buffers(self) -> dict[str, ModuleBuffers]:
         return {name: its for name, its in self._objects.items() if isinstance(its, ModuleBuffers)}
@@ -312,11 +333,13 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
+        self._aliases, self._left_out = NO_ALIASES, None
 
     def _read(self, *, with_settings: bool = True) -> tuple[Values, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`."""
         values: Values = {}
         large = {}
+        self._aliases.follow_buffers()
         for name, fields in self._objects.items():
             if not with_settings and isinstance(fields, ModuleSettings):
                 prefix = f"{name}."
@@ -375,7 +398,18 @@ class RankState:
         """
         values, large = self._read()
         self._accept(step, self._record(values, True))
+        self._name_left_out()
         return self._for_snapshot(self.by_step[step], large)
+
+    def _name_left_out(self) -> None:
+        """Name each value once that has changed in a place which no restore reaches."""
+        if self._left_out and (new := self._left_out.changed() - self._named_left_out):
+            self._named_left_out |= new
+            self._note(
+                f"rank {self._rank}: {_listed(new)} has changed, but a thread or a Fabric is not "
+                "restored after a fault. If the training needs this value, keep it in an object "
+                "that you pass to job.protect() under a name of its own"
+            )
 
     def read(self) -> tuple[Node, Tensors]:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""

@@ -30,7 +30,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
-from resilient.state.aliases import NO_ALIASES, Aliases
+from resilient.state.aliases import NO_ALIASES, Aliases, key_of_alias
 from resilient.state.encoding import decode, encode, node_of_tensor, pack, tensor_of_node, unpack
 from resilient.state.marks import ATOMS, MAX_COMPARED, OPAQUE, attributes_of
 from resilient.state.snapshot import on_device
@@ -85,6 +85,10 @@ class Converter:
 
         for path, value in values:
             note(path, value, 0)
+
+    def anchored(self) -> list[tuple[str, Any]]:
+        """Return the objects of all anchors, each after its path."""
+        return [item for found in self._anchors.values() for item in found.items()]
 
     def _parts_of(self, value: Any) -> dict[Any, Any]:
         parts = parts_of(value)
@@ -245,17 +249,23 @@ def fill(there: Any, value: Any) -> Any:
     return there
 
 
-def content_of(plain: Any) -> Any:
+def content_of(plain: Any, tensor_at: Callable[[str], Any]) -> Any:
     """Return a result of `Converter.to_plain` without its tags, and so without any classes.
 
     An object becomes a dict of its attributes, and a reference to another protected object None.
+
+    Args:
+        tensor_at: returns the parameter or the buffer with this key, for an alias.
     """
     while isinstance(plain, dict) and _KIND in plain:
+        if plain[_KIND] == "alias":
+            return tensor_at(key_of_alias(plain["name"]))
         plain = plain.get("value")
     if isinstance(plain, dict):
-        return {key: content_of(its) for key, its in plain.items()}
+        return {key: content_of(its, tensor_at) for key, its in plain.items()}
     if isinstance(plain, (list, tuple, deque)):
-        return (tuple if isinstance(plain, tuple) else list)(map(content_of, plain))
+        items = [content_of(its, tensor_at) for its in plain]
+        return tuple(items) if isinstance(plain, tuple) else items
     return plain
 
 

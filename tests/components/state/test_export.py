@@ -141,6 +141,20 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
     assert list(safetensors.load_file(out)) == ["shadows.0", "shadows.1"]
 
 
+@pytest.mark.parametrize("size", [3, 1 << 19], ids=["small", "large"])
+def test_an_alias_has_the_tensor_of_its_module(tmp_path, size) -> None:
+    directory, out = str(tmp_path / "checkpoints"), tmp_path / "stats.pt"
+    net, stats = Net(), State(best=None)
+    state, start = Protected(checkpoint_directory=directory), ResumePoint(ResumeKind.INITIAL, 0)
+    objects = {"model": torch.compile(net), "stats": stats}
+    state.protect(objects, resume_point=start, rank=0, world_size=1)
+    stats.best = {**net.state_dict(), "mask": net.mask, "own": torch.randn(size)}
+    state.commit(1)
+    state.persist(1, directory)
+    assert export(directory, out, "--object=stats") == 0
+    assert_same(torch.load(out, weights_only=True)["best"], stats.best)
+
+
 def test_safetensors(checkpoints, tmp_path) -> None:
     safetensors = pytest.importorskip("safetensors.torch")
     directory, net = checkpoints

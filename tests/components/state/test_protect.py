@@ -6,6 +6,7 @@ import contextlib
 import copy
 import itertools
 import threading
+import weakref
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -778,6 +779,72 @@ def test_a_parameter_that_is_replaced_comes_back(is_in_section):
     point = ResumePoint.in_memory(held.step, (0,))
     point = msgspec.structs.replace(point, num_sections=held.num_sections)
     assert_same(Run(protected, two_layers, point).model.state_dict(), run.model.state_dict())
+
+
+def replace_the_weights(model):
+    assign_twice_the_weights(model["b"])
+
+
+def replace_a_layer(model):
+    model["b"] = copy.deepcopy(model["b"])
+
+
+def replace_a_buffer(model):
+    model["b"].scale = model["b"].scale + 1
+
+
+def add_a_buffer(model):
+    model["b"].register_buffer("late", torch.ones(2))
+
+
+@pytest.mark.parametrize(
+    "change", [replace_the_weights, replace_a_layer, replace_a_buffer, add_a_buffer]
+)
+def test_an_alias_of_a_new_tensor_comes_back_as_an_alias(change):
+    def build():
+        objects = two_layers()
+        objects["model"]["b"].register_buffer("scale", torch.ones(2))
+        return objects | {"stats": State(best=None)}
+
+    run = Run(protected := Protected(), build)
+    for step in range(1, 5):
+        protected.commit(step)
+    change(run.model)
+    run.objects["stats"].best = run.model.state_dict()
+    protected.commit(5)
+    protected.state_copies()
+    again = Run(protected, build, ResumePoint.in_memory(5, (0,)))
+    for tensor in again.model.state_dict().values():
+        tensor.fill_(7)
+    assert_same(again.objects["stats"].best, again.model.state_dict())
+
+
+@pytest.mark.parametrize("change", [replace_the_weights, replace_a_layer])
+def test_the_settings_follow_a_new_parameter_and_the_old_one_is_freed(change):
+    run = Run(protected := Protected(), two_layers)
+    old = weakref.ref(run.model["b"].weight)
+    change(run.model)
+    protected.commit(1)
+    run.model["b"].eval().weight.requires_grad_(False)
+    protected.commit(2)
+    is_freed = old() is None
+    protected.state_copies()
+    new = Run(protected, two_layers, ResumePoint.in_memory(2, (0,))).model["b"]
+    assert (new.weight.requires_grad, new.bias.requires_grad, new.training) == (False, True, False)
+    assert is_freed
+
+
+def test_an_alias_of_a_replaced_parameter_does_not_overwrite_the_restored_one():
+    def build():
+        objects = two_layers()
+        return objects | {"stats": State(first=objects["model"].state_dict())}
+
+    run = Run(protected := Protected(), build)
+    replace_the_weights(run.model)
+    protected.commit(1)
+    expected = copy.deepcopy(run.model.state_dict())
+    protected.state_copies()
+    assert_same(Run(protected, build, ResumePoint.in_memory(1, (0,))).model.state_dict(), expected)
 
 
 class OwnFormat(torch.optim.SGD):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import argparse
 import enum
 import logging
+import queue
 import random
 import select
 import socket
+import threading
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -234,6 +236,51 @@ def test_a_saver_keeps_the_logger_and_the_threads_of_its_own_process():
 
     _, new = restored(make, save)
     assert new.values == [new.log, "best.pt"] and new.saving is None and not new.log.handlers
+
+
+class Uploader(threading.Thread):
+    def __init__(self, meter: Meter) -> None:
+        super().__init__()
+        self.meter, self.folder, self.todo = meter, "out", queue.Queue()
+
+
+class Fabric:
+    """A stand-in. The contract tests of the frameworks try the real class."""
+
+    __module__ = "lightning.fabric.fabric"
+
+    def __init__(self, callback: Meter) -> None:
+        self._callbacks = [callback]
+
+
+@pytest.mark.parametrize("kind", [Meter, resilient.State])
+@pytest.mark.parametrize(("holder", "part"), [(Uploader, "meter"), (Fabric, "callbacks.0")])
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_state_in_a_thread_or_in_fabric_is_named_once(kind, holder, part, is_protected):
+    saver, meter, notes = kind(), Meter(), []
+    saver.helper = holder(meter)
+    state = attached({"saver": saver} | ({"meter": meter} if is_protected else {}), notes=notes)
+    if holder is Uploader:
+        saver.helper.todo.put("best.pt")
+        saver.helper.start()
+        saver.helper.join()
+    state.commit(1)
+    assert not notes
+    for step in (2, 3):
+        meter.total += 1
+        state.commit(step)
+    named = [line.partition(" has changed")[0] for line in notes]
+    assert named == ([] if is_protected else [f"rank 0: saver.helper.{part}"])
+
+
+def test_state_in_a_thread_that_is_created_later_is_named():
+    state = attached({"saver": (saver := Meter())}, notes=(notes := []))
+    saver.helper = threading.Timer(1, print)
+    state.commit(1)
+    assert not notes
+    saver.helper = Uploader(Meter())
+    state.commit(2)
+    assert len(notes) == 1 and "saver.helper.meter" in notes[0]
 
 
 def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():

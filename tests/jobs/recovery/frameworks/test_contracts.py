@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
 from resilient.frameworks.names import TRAINER
+from resilient.state.marks import script_values_in
 from tests.components.worker.harness import run_alone
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
@@ -141,6 +142,8 @@ def check_lightning(out: str) -> None:
     options = {"accelerator": "cpu", "logger": False, "enable_checkpointing": False}
     lightning.Trainer(max_epochs=1, **options).fit(Module(), DataLoader([2.0, 3.0]))
     assert sums == [(2, 1, False), (5, 2, False)]
+    fabric = lightning.Fabric(accelerator="cpu", callbacks=[callback := object()])
+    assert script_values_in(fabric) == {"callbacks.0": callback}
 
 
 def check_refusals(out: str) -> None:
