@@ -22,13 +22,13 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-import torch.nn.functional as F
 from common import Event
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, StackDataset
+from transformer_model import Transformer
 
 import resilient
 from resilient.worker.heap import keep_freed_memory
@@ -45,23 +45,9 @@ args = parser.parse_args()
 if args.kind == "trainer":
     from transformers import GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
-WIDTH, NUM_HEADS, NUM_TOKENS = 768, 12, 8
+WIDTH, NUM_TOKENS = 768, 8
 NUM_WORDS = 50257 * min(args.layers, 12) // 12  # so a smaller model has the same proportions
 tokens = torch.randint(NUM_WORDS, (4096, NUM_TOKENS), generator=torch.Generator().manual_seed(0))
-
-
-class Transformer(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.embedding = nn.Embedding(NUM_WORDS, WIDTH)
-        self.blocks = nn.Sequential()
-        for _ in range(args.layers):
-            block = nn.TransformerEncoderLayer(WIDTH, NUM_HEADS, 4 * WIDTH, batch_first=True)
-            self.blocks.append(block)
-
-    def forward(self, words: torch.Tensor) -> torch.Tensor:
-        scores = self.blocks(self.embedding(words)) @ self.embedding.weight.T
-        return F.cross_entropy(scores.flatten(0, 1), words.roll(-1, 1).flatten())
 
 
 def log(point: str, step: int = -1, **more: int) -> None:
@@ -107,7 +93,7 @@ def log_digest(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
 def build(device: torch.device) -> tuple[nn.Module, torch.optim.Optimizer]:
     log("entered")
     torch.manual_seed(0)
-    model: nn.Module = Transformer()
+    model: nn.Module = Transformer(args.layers, WIDTH, NUM_WORDS)
     if args.kind == "fsdp":
         for module in (*model.blocks, model):
             fully_shard(module)

@@ -56,6 +56,7 @@ def main() -> int:
     command = [
         *(sys.executable, "-m", "pytest", "-p", "pytest_timeout", "-p", "no:cacheprovider"),
         *("--device", "cpu" if options.cpu else "cuda", "-m", "not slow", *TESTS),
+        "--ignore=tests/gpu/test_speed.py",  # its measurements alone take longer than the limit
         f"--gpu-report={REPORT}",
         *arguments,
     ]
