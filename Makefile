@@ -19,7 +19,9 @@ PYTEST = $(<D)/bin/python -m pytest $(RECORD)
 PARALLEL := -n 4 --dist worksteal
 # Real GPUs run one test at a time, because some tests fill their memory or measure their speed.
 GPU_PYTEST = $(GPU_VENV)/bin/python -m pytest $(RECORD) --device cuda \
-  $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/gpu-report.txt tests/gpu tests/jobs/recovery
+  $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/$(GPU_REPORT).txt $(GPU_TESTS)
+GPU_REPORT := gpu-report
+GPU_TESTS  := tests/gpu tests/jobs/recovery
 # `make test-nightly` clears this condition of the markers.
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
@@ -54,10 +56,10 @@ test-quick: $(VENV)/.dev
 	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
 
 ci: SLURM_TESTS := -m 'not slow'
-ci: test test-multinode test-slurm test-gpu ## run what must pass before a change is merged
+ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-gpu-sample
+	+@$(EACH) lint test-cpu test-frameworks test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
@@ -91,6 +93,12 @@ test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
 # Of the tests with frameworks, this runs one for each of them.
 test-gpu: gpu-venv ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
+
+test-gpu-nccl2: export TORCH_DIST_USE_NCCL2 := 1
+test-gpu-nccl2: GPU_REPORT := gpu-report-nccl2
+test-gpu-nccl2: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
+test-gpu-nccl2: gpu-venv ## repeat the tests of NCCL with its new back end, which is not the default of torch 2.14
+	$(GPU_PYTEST) -m 'not slow'
 
 test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs
 	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'

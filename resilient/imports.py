@@ -100,6 +100,21 @@ def is_script_module(name: str) -> bool:
     return name in sys.modules and (is_named or (isinstance(path, str) and not is_library(path)))
 
 
+def is_resilient_imported() -> bool:
+    """Return whether a module of the user or of a library has imported this package or `train`.
+
+    `sys.modules` cannot tell, because the launcher has imported the package for every script.
+    """
+    package = sys.modules["resilient"]
+    train = getattr(sys.modules.get("resilient.worker.train"), "train", package)
+    return any(
+        value is package or value is train
+        for name, module in list(sys.modules.items())
+        if name.partition(".")[0] not in ("resilient", "resilient_run")
+        for value in list(getattr(module, "__dict__", {}).values())
+    )
+
+
 def begin_script() -> None:
     """Remember the modules and the environment that this process had before the script."""
     global _known, _environment

@@ -29,6 +29,7 @@ jobs:
           - {python: "3.10", torch: "2.15.0"} # this torch has no build for this Python
     env:
       TORCH: ${{ matrix.torch }}
+      GPU_TORCH: ${{ matrix.torch == '2.13.0' && '2.14.1' || matrix.torch }}
       PIP_NO_CACHE_DIR: "1"
     steps:
       - uses: actions/checkout@v5
@@ -41,7 +42,7 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # The tests on several hosts need root for their network namespaces, and are skipped without it.
       - name: Run .ci/run
-        run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
+        run: sudo --preserve-env=TORCH,GPU_TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
 
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

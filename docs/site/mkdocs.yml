@@ -56,6 +56,7 @@ nav:
       - One tensor: internals/tensor.md
       - One SIGKILL: internals/sigkill.md
       - Simulator: internals/simulator.md
+      - Back ends of NCCL: internals/nccl.md
       - GPU emulator: internals/emulator.md
 
 theme:

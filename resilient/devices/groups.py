@@ -210,6 +210,17 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
     _hooks[1] = sys.excepthook
 
 
+def describe(device: torch.device) -> str:
+    """Return the kind of a device, and the back end that the default group uses for it."""
+    name = f" ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else ""
+    backend = backend_of(dist.group.WORLD, device.type) if dist.is_initialized() else None
+    parts = [f"torch {torch.__version__}"]
+    parts.append("no back end" if backend is None else f"back end {type(backend).__name__}")
+    if backend in nccl.communicators():
+        parts.append("NCCL " + ".".join(map(str, torch.cuda.nccl.version())))
+    return f"{device.type}{name}: {', '.join(parts)}"
+
+
 def warn_if_not_abortable(device: torch.device) -> None:
     """Warn if this machine cannot abort a blocked collective. The check takes milliseconds.
 
@@ -218,9 +229,7 @@ def warn_if_not_abortable(device: torch.device) -> None:
     backend = backend_of(dist.group.WORLD, device.type)
     if not gloo.can_find_connections():
         why = "/proc does not show the connections of gloo"
-    elif device.type != "cpu" and not hasattr(backend, "abort"):
-        why = f"{type(backend).__name__} has no abort()"
-    else:
+    elif isinstance(backend, dist.ProcessGroupGloo) or not (why := nccl.why_not_abortable(backend)):
         return
     say(
         f"this machine cannot abort a blocked collective, because {why}. After a fault, blocked "

@@ -5,12 +5,15 @@ communicator ends these kernels. There are three problems:
 
 * An aborted kernel ends without an error, but its results are wrong, also on other ranks. So
   results count only after a vote, see votes.py.
-* The creation of a communicator waits for all ranks, and cannot be aborted. By default, torch does
-  it in the training thread, at the first collective. So `take_over_groups` creates each
+* The creation of a communicator waits for all ranks, and cannot be aborted. Torch does it in the
+  training thread, often only at the first collective. So `take_over_groups` creates each
   communicator together with its process group, in a thread that the training thread can abandon.
 * The abort itself can hang, in the driver or because one communicator depends on another one. So
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
   the process must be replaced.
+
+Torch has an old back end for NCCL, and a new one, which is the default since torch 2.15.
+docs/internals/nccl.md lists what we assume of each.
 """
 
 from __future__ import annotations
@@ -19,18 +22,22 @@ import functools
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from resilient.devices import libnccl
 from resilient.errors import Interrupted
 from resilient.patches import patch
+from resilient.private_names import require
 from resilient.state.threads import start_thread
 from resilient.torch_private import waits
+from resilient.torch_private.names import NEEDED_BY_NCCL
 from resilient.torch_private.process_groups import (
     after_each_new_group,
     backend_of,
@@ -61,20 +68,29 @@ SETTINGS = {
     # NCCL must connect the ranks when it creates a communicator. By default, it does so at the
     # first collective of each kind, and the training thread cannot be freed from this wait.
     "NCCL_RUNTIME_CONNECT": "0",
+    # The new back end registers all memory of the GPU, so that NCCL can send from it directly. An
+    # abort first undoes this, with blocking requests to threads that may be gone, also of peers.
+    "NCCL_LOCAL_REGISTER": "0",
     # Torch would warn that single messages wait for each other. The transfer of the state relies on
     # this order.
     "TORCH_NCCL_SHOW_EAGER_INIT_P2P_SERIALIZATION_WARNING": "0",
 }
 """Environment variables for torch and NCCL."""
+READ_ONCE = tuple(name for name in SETTINGS if name.startswith("NCCL_"))
+"""The variables that NCCL reads once in a process. Torch reads the others for each group."""
 _FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING",)
 """Variables whose old values are overwritten. A launcher such as torchrun sets them although the
 user has not asked for it."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
-_BACKENDS = tuple(
-    getattr(dist, name)
-    for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2", "ProcessGroupNCCLLazy")  # of torch 2.15
-    if hasattr(dist, name)
+# A build for CPUs has no back end, and torch 2.13 only the old one. If a job has another one,
+# `why_not_abortable` says so.
+_OLD, _NEW = (
+    tuple(getattr(dist, name) for name in names if hasattr(dist, name))
+    for names in (["ProcessGroupNCCL"], ["ProcessGroupNCCL2", "ProcessGroupNCCLLazy"])
 )
+_BACKENDS = _OLD + _NEW
+_IN_USE_S = 2.0
+"""For how long the training thread may go on using a communicator that was revoked."""
 _CHECK_EVERY_S = 0.005
 _IN_PLACE = (
     "allreduce",
@@ -94,16 +110,14 @@ unconfirmed: set[StorageWeakRef] = set()
 version counters of the tensors nor, for single messages, the counters of NCCL show this."""
 
 
-def set_up() -> None:
+def set_up(names: Iterable[str] = SETTINGS) -> None:
     """Set the environment variables, before the first process group is created.
 
     Values of the user are kept, except those in `_FORCED`.
     """
-    for name, value in SETTINGS.items():
-        if name in _FORCED:
-            os.environ[name] = value
-        else:
-            os.environ.setdefault(name, value)
+    for name in names:
+        if name in _FORCED or name not in os.environ:
+            os.environ[name] = SETTINGS[name]
 
 
 def undone_by() -> str:
@@ -125,6 +139,14 @@ def communicators() -> list[Any]:
     return [backend for backend in backends if isinstance(backend, _BACKENDS)]
 
 
+def why_not_abortable(backend: Any) -> str:
+    """Return why a rank may stay blocked in this back end after a fault, or "" if it cannot."""
+    name = type(backend).__name__
+    if isinstance(backend, _NEW) and not libnccl.can_revoke(backend):
+        return f"{name} of this torch cannot be revoked (set TORCH_DIST_USE_NCCL2=0)"
+    return "" if isinstance(backend, _BACKENDS) else f"resilient does not know the back end {name}"
+
+
 def num_started() -> int:
     """Return how many collectives this rank has started over NCCL, in all groups."""
     return sum(map(num_collectives, communicators()))
@@ -137,8 +159,24 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
 
     Args:
         is_aborting: returns whether the generation is being aborted.
+
+    Raises:
+        ConfigError: this release of torch lacks something that an abort needs.
     """
-    after_each_new_group(functools.partial(_connect, device, is_aborting))
+
+    def in_thread(method: Callable[..., None]) -> Callable[..., None]:
+        def create(backend: Any, *args: Any, **kwargs: Any) -> None:
+            _create(is_aborting, backend, functools.partial(method, backend, *args, **kwargs))
+
+        return create
+
+    require(NEEDED_BY_NCCL if _BACKENDS else {})
+    aborts.device = device
+    for kind in _BACKENDS:
+        patch(kind, "eager_connect_single_device", in_thread)
+    for kind in _NEW:
+        patch(kind, "__init__", in_thread)  # it connects since torch 2.15
+    after_each_new_group(functools.partial(_connect, device))
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
 
@@ -159,77 +197,146 @@ def _note(value: Any) -> None:
         unconfirmed.add(StorageWeakRef(value.untyped_storage()))
 
 
+def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
+    """Create the communicator of a new group. Single messages in the group then use it, too.
+
+    Args:
+        is_bound: the script has passed `device_id`, for this group or for the default one.
+    """
+    backend = backend_of(group, "cuda")
+    if isinstance(backend, _NEW):  # it ignores a second call
+        backend.eager_connect_single_device(group.bound_device_id or device)
+        # Torch 2.15 binds each group, and would then split all further communicators from the
+        # default one. A split cannot be abandoned, and after a failed one nobody frees the parent.
+        if not is_bound:
+            group.bound_device_id = None
+    # A single rank waits for nobody. With a bound device, torch has created the communicator.
+    elif isinstance(backend, _OLD) and group.size() > 1 and not is_bound:
+        backend.eager_connect_single_device(device)
+
+
 @waits.reported
-def _connect(device: torch.device, is_aborting: Callable[[], bool], group: Any) -> None:
-    """Create the communicator of a group. Single messages in the group then use it, too.
+def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], None]) -> None:
+    """Make a call that may create the communicator of a backend, in a thread of its own.
 
     Raises:
         Interrupted: the generation was aborted. If a rank has died, the thread may wait for ever.
     """
-    backend = backend_of(group, "cuda")
-    # A single rank waits for nobody. With a bound device, torch has created the communicator.
-    if not isinstance(backend, _BACKENDS) or group.size() == 1 or group.bound_device_id:
-        return
     created: Future[None] = Future()
     is_abandoned = threading.Event()
 
     def create() -> None:
         try:
-            backend.eager_connect_single_device(device)
-            created.set_result(None)
-        except Exception as error:
-            created.set_exception(error)
-        if is_aborting() or is_abandoned.is_set():  # the abort may have come too early for it
-            _abort(backend)
+            with aborts.sparing(backend):
+                if is_aborting() or is_abandoned.is_set():  # its abort may be in progress
+                    raise Interrupted("the generation was aborted before a communicator existed")
+                call()
+        except BaseException as error:
+            created.set_exception(_with_cause(error))
+            return
+        created.set_result(None)
+        if is_aborting() or is_abandoned.is_set():
+            aborts.begin(backend, is_in_use=True)
 
     start_thread("resilient-connect", create)
-    while not wait([created], _CHECK_EVERY_S).done:
-        if is_aborting():
-            is_abandoned.set()
-            raise Interrupted("the generation was aborted while a communicator was created")
+    try:
+        while not wait([created], _CHECK_EVERY_S).done:
+            if is_aborting():
+                raise Interrupted("the generation was aborted while a communicator was created")
+    except BaseException:  # also that of a signal handler
+        is_abandoned.set()
+        raise
     created.result()
 
 
+def _with_cause(error: BaseException) -> BaseException:
+    """Add NCCL's own text to an error of a creation, which only the old back end does.
+
+    Without this text, a full memory looks like a broken link.
+    """
+    if type(error) is not RuntimeError or "NCCL_DEBUG" not in str(error):
+        return error
+    return dist.DistBackendError(f"{error}\nLast error:\n{libnccl.last_error()}")
+
+
+def is_failure(error: BaseException) -> bool:
+    """Return whether the new back end reports a failed communicator. It has no class for that."""
+    return type(error) is RuntimeError and str(error).startswith("NCCL ")
+
+
 class Aborts:
-    """The aborts of communicators that are in progress. All methods are thread-safe."""
+    """The aborts of communicators that are in progress. All methods are thread-safe.
+
+    The abort of the new back end is not safe beside another call. It waits for a call that is
+    blocked in NCCL, and a call that waits for the abort then uses the freed communicator. So such a
+    communicator is revoked at once, and aborted only when the training thread has left. No abort
+    runs beside another abort of the same communicator, or beside its creation.
+
+    Attributes:
+        device: the current device of each abort. Otherwise NCCL may create a context on GPU 0.
+    """
 
     def __init__(self) -> None:
+        self.device: torch.device | None = None
         self._lock = threading.Lock()
         # id of a backend -> the backend and its thread. The reference keeps the id unique.
         self._threads: dict[int, tuple[Any, threading.Thread]] = {}
+        self._spared: set[int] = set()
+        self._has_left = threading.Event()
 
-    def begin(self) -> None:
-        """Begin to abort every communicator that is not being aborted yet. Return at once."""
+    def begin(self, *backends: Any, is_in_use: bool = False) -> None:
+        """Begin to abort these communicators, or else all, unless they are being aborted already.
+        Return at once.
+
+        Args:
+            is_in_use: the training thread may still start operations.
+        """
+        if not is_in_use:
+            self._has_left.set()
         with self._lock:
-            for backend in communicators():
-                if id(backend) in self._threads:
+            for backend in backends or communicators():
+                if id(backend) in self._threads or id(backend) in self._spared:
                     continue
                 thread = threading.Thread(
-                    target=_abort, args=(backend,), name="resilient-abort", daemon=True
+                    target=self._abort, args=(backend,), name="resilient-abort", daemon=True
                 )
                 self._threads[id(backend)] = backend, thread
                 thread.start()
 
+    @contextmanager
+    def sparing(self, backend: Any) -> Iterator[None]:
+        """Begin no abort of this communicator during the block."""
+        with self._lock:
+            self._spared.add(id(backend))
+        try:
+            yield
+        finally:
+            self._spared.discard(id(backend))
+
     def wait(self, timeout_s: float) -> bool:
         """Wait for all aborts that have begun. Return False if one does not end in this time."""
+        self._has_left.set()
         deadline_s = time.monotonic() + timeout_s
         with self._lock:
-            threads = [thread for _, thread in self._threads.values()]
-        for thread in threads:
+            threads = {key: thread for key, (_, thread) in self._threads.items()}
+        for thread in threads.values():
             thread.join(max(0.0, deadline_s - time.monotonic()))
-        if any(thread.is_alive() for thread in threads):
+        if any(thread.is_alive() for thread in threads.values()):
             return False
         with self._lock:
-            self._threads.clear()
+            self._threads = {key: its for key, its in self._threads.items() if key not in threads}
+            self._has_left.clear()
         return True
 
-
-def _abort(backend: Any) -> None:
-    """Abort one communicator."""
-    try:
-        backend.abort()
-    except RuntimeError:  # the device is lost, so this process will end
-        pass
+    def _abort(self, backend: Any) -> None:
+        with suppress(RuntimeError):  # the device is lost, so this process will end
+            if self.device is not None:
+                torch.cuda.set_device(self.device)
+            if isinstance(backend, _NEW) and libnccl.can_revoke(backend):
+                libnccl.revoke(backend)
+                # A later kernel, such as one of a CUDA graph, waits again and needs the abort.
+                self._has_left.wait(_IN_USE_S)
+            backend.abort()
 
 
 aborts = Aborts()

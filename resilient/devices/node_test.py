@@ -40,6 +40,7 @@ from resilient.control.job.node_test import SLOW_S
 from resilient.control.model import Harm, LinkResult, NodeResult
 from resilient.devices import groups, nccl, workloads
 from resilient.devices.device import harm_of
+from resilient.devices.timeouts import OF_THE_RUNTIME
 from resilient.ipc import node_test as messages
 from resilient.process_title import set_process_title
 from resilient.stderr import one_line, write
@@ -345,10 +346,18 @@ def _test_device(device: torch.device) -> _Finding:
 
 def _test_link(store: dist.Store, place: _Place, device: torch.device) -> Iterator[_Finding]:
     if device.type == "cuda":
+        os.environ["LOCAL_RANK"] = str(device.index)  # torch 2.15 chooses the GPU of a group by it
         nccl.set_up()
+        nccl.take_over_groups(device, is_aborting=lambda: False)
+    store = dist.PrefixStore(place.prefix, store)
     try:
-        groups.join(dist.PrefixStore(place.prefix, store), place.rank, place.size, device)
-        yield _Finding()
+        if device.type == "cpu":
+            groups.join(store, place.rank, place.size, device)
+            yield _Finding()
+        else:  # the group creates its communicator at once, which belongs to the second stage
+            _connected = dist.ProcessGroupGloo(store, place.rank, place.size, OF_THE_RUNTIME)
+            yield _Finding()
+            groups.join(store, place.rank, place.size, device)
         all_reduces = workloads.AllReduces(device)
         all_reduces.run_one()
         yield _Finding()

@@ -44,6 +44,12 @@ class CannotRehearse(Message, frozen=True):
     """A spare could not run this train function with a fake process group."""
 
 
+class TrainsOn(Message, frozen=True):
+    """Rank 0 describes its device and its back end, for the line at the start of a job."""
+
+    description: str
+
+
 class HandlesStop(Message, frozen=True):
     """The script reacts to these signals by itself. It needs a `StopNotice`, and some time."""
 
@@ -231,6 +237,7 @@ FromWorker = Union[
     events.Persisted,
     events.DrainRequested,
     CannotRehearse,
+    TrainsOn,
     HandlesStop,
     Imported,
     NetworkVariables,

@@ -19,7 +19,9 @@ from typing import Any
 
 import torch
 
-_HANDLERS = ("dump_nccl_trace_json", "fr_trace_json")  # the second one has the records of gloo
+_HANDLERS = ("dump_nccl_trace_json", "fr_trace_json?backend=nccl2", "fr_trace_json")
+"""The recorders of the old back end of NCCL, of the new one, and of gloo. Before torch 2.15, the
+new back end records nothing, and the second request gets the answer of the third one."""
 
 
 def unfinished_collective(since_unix_ns: int) -> str:

@@ -76,6 +76,11 @@ NEEDED: Names = {
     "torch:ops._c10d_functional.wait_tensor.default": "_op_dk",
 }
 
+NEEDED_BY_NCCL: Names = {
+    "torch.distributed:ProcessGroupNCCL": "_get_sequence_number_for_group _group_end abort",
+}
+"""The names that only a build for GPUs has."""
+
 NEEDED_BY_TORCHRUN: Names = {
     "torch/distributed/elastic/rendezvous/dynamic_rendezvous": "_NodeDesc _RendezvousState "
     "_bootstrap_store_info _get_store _shared_tcp_store_server _state_holder _store _this_node "

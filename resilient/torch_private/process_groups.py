@@ -87,12 +87,14 @@ def forget_process_groups() -> None:
 def end_interrupted_batches() -> None:
     """End the batches of NCCL operations that an exception has interrupted in this thread.
 
-    `batch_isend_irecv` does not end its batch if the communicator was aborted. NCCL would then hold
-    back all later operations of the thread, also those of new groups. Each of them would seem to
-    complete, and leave its tensor unwritten.
+    `batch_isend_irecv` does not end its batch if the communicator was aborted. With the old back
+    end, NCCL would then hold back all later operations of the thread, also those of new groups.
+    Each of them would seem to complete, and leave its tensor unwritten. The new back end collects a
+    batch by itself, so nothing is left in NCCL.
     """
     for group in distributed_c10d._world.pg_coalesce_state:
-        if hasattr(backend := backend_of(group, "cuda"), "_group_end"):
+        backend = backend_of(group, "cuda")
+        if backend is not None and backend.name() == "nccl":
             with suppress(RuntimeError):  # a batch without a device has not begun in NCCL
                 backend._group_end()
 
@@ -102,7 +104,7 @@ def is_making_group() -> bool:
     for frame in sys._current_frames().values():
         caller: FrameType | None = frame
         while caller is not None:
-            if caller.f_code.co_name == "_new_process_group_helper":
+            if caller.f_code.co_name in ("_new_process_group_helper", "split_group"):
                 return True
             caller = caller.f_back
     return False
@@ -129,14 +131,15 @@ def num_collectives(group: Any) -> int:
     return int(group._get_sequence_number_for_group())
 
 
-def after_each_new_group(call: Callable[[Any], None]) -> None:
+def after_each_new_group(call: Callable[[Any, bool], None]) -> None:
     """Call a function with each process group that this process joins from now on, as soon as torch
-    has made it. This replaces the function of an earlier call."""
+    has made it. The second argument says whether the group was asked for with a `device_id`. This
+    replaces the function of an earlier call."""
 
     def make_group(make: Any, /, *args: Any, **kwargs: Any) -> Any:
         group, store = make(*args, **kwargs)
         if isinstance(group, distributed_c10d.ProcessGroup):
-            call(group)
+            call(group, kwargs.get("device_id") is not None)
         return group, store
 
     _watch_of_groups.close()

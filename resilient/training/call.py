@@ -27,11 +27,13 @@ from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import ResumeKind
 from resilient.data import samples
 from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
+from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.frameworks import accelerate, fabric, lightning_files
 from resilient.gradients.pipeline import Pipeline
+from resilient.ipc import wire
 from resilient.ipc.page import Activity
 from resilient.state.checkpoint_reader import newest_tree
 from resilient.state.fills import Fills
@@ -48,7 +50,7 @@ from resilient.training import choices, epochs, first_call, first_weights, secti
 from resilient.training.batch_hooks import BatchHooks
 from resilient.training.build import modules_in
 from resilient.training.checks import ScriptChecks
-from resilient.training.context import ProcessContext
+from resilient.training.context import NoAgent, ProcessContext
 from resilient.training.diloco import DiLoCo, Rounds
 from resilient.training.monitors import Monitors
 from resilient.training.result import Result
@@ -271,6 +273,7 @@ class TrainCall:
         steps, context = self.steps, self.context
         self._begin_building()
         self._check_protectable(objects, has_unnamed)
+        self._name_back_end()
         self.before_protect()
         objects = self._with_own_objects(objects)
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
@@ -327,6 +330,17 @@ class TrainCall:
         else:
             context.injector.reached_loop(step)
         steps.check()
+
+    def _name_back_end(self) -> None:
+        """Say what the job trains on. A script with groups of its own has made them by now."""
+        context, place = self.context, self.generation_context
+        if context.has_named_back_end or isinstance(context.client, NoAgent):
+            return
+        context.has_named_back_end = True
+        if place.rank == 0:
+            context.client.send(wire.TrainsOn(groups.describe(self.device)))
+        if place.local_rank == 0 and place.world_size > 1 and dist.is_initialized():
+            groups.warn_if_not_abortable(self.device)
 
     def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:
         if self.steps.is_protected:

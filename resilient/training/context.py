@@ -91,6 +91,7 @@ class ProcessContext:
         first_call: the values of the first call of the train function, also in an earlier start.
         exact, parallel: the arguments of `@resilient.train`.
         has_result: the train function has returned something else than None.
+        has_named_back_end: this process has said what it trains on, if that is its task.
         trial: the order of `resilient check`, if this command has started the job.
         metrics: writes the values of `job.log`.
         node_directory: a temporary directory that the workers of this node share, or "".
@@ -114,6 +115,7 @@ class ProcessContext:
     exact: bool = False
     parallel: Parallel | None = None
     has_result: bool = False
+    has_named_back_end: bool = False
     trial: Trial | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     node_directory: str = ""

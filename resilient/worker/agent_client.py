@@ -482,7 +482,7 @@ class AgentClient:
             if self.is_interruptible and self._takes_interrupts and is_time:
                 signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
             self._num_rounds += 1
-            nccl.aborts.begin()
+            nccl.aborts.begin(is_in_use=True)
             self._aborted_gloo.shut_down(knocks)
             if self._num_rounds % _PROVOKE_EVERY == _PROVOKE_AFTER:
                 self._aborted_gloo.provoke()

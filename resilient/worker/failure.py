@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from resilient.control.model import BadCheckpoint, ErrorInfo, Harm
+from resilient.devices import nccl
 from resilient.devices.device import chain
 from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.imports import user_line
@@ -109,7 +110,7 @@ def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:
             counts as the error of a collective. The traceback alone does not always show this, for
             example if `work.wait()` or the autograd engine raises the error in C++.
     """
-    if isinstance(error, torch.distributed.DistError):
+    if isinstance(error, torch.distributed.DistError) or nccl.is_failure(error):
         return True
     if not isinstance(error, RuntimeError):
         return False

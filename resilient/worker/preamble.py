@@ -10,7 +10,8 @@ A worker runs the preamble as early as it can, often before it has a rank. But m
 
 The preamble may also call `init_process_group`. The first processes of a job meet there. A process
 that starts later would wait for ever, so it gets a group without connections. Either group ends
-when the train function is called.
+when the train function is called. But NCCL reads its variables only once in a process, and all
+ranks must agree on them. So a script that has imported `resilient` gets ours before that group.
 
 The watcher begins only with the train function, because an unmodified script must get no further
 thread. Until then, this module tells the agent when `pdb` waits for its user.
@@ -31,7 +32,7 @@ from typing import Any
 from resilient.control.cluster.hang_detector import Sight
 from resilient.control.model import NEEDS_RANK
 from resilient.errors import ConfigError
-from resilient.imports import is_of_script
+from resilient.imports import is_of_script, is_resilient_imported
 from resilient.ipc.page import Page
 from resilient.ipc.startup import Handover
 from resilient.ipc.wire import Start
@@ -40,6 +41,9 @@ from resilient.stderr import write
 
 _rank_read: int | None = None
 """The rank that the preamble has read; None if it has not read any."""
+
+_variables_of_nccl: set[str] | None = None
+"""The names in the environment when the preamble first used NCCL; None if it has not used it."""
 
 _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 """Modules through which `os.environ.get` and `os.getenv` read a variable."""
@@ -85,6 +89,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
     )
     _preamble.callback(watched.clear)  # a library may have derived its own class from this one
     _report_debugger(handover.page_fd)
+    _watch_nccl()
     if handover.is_late:
         _replace_init(needs_rank)
 
@@ -116,6 +121,33 @@ def check(start: Start) -> None:
             f"the script has read RANK={_rank_read} before the train function, but this process is "
             f"rank {start.rank} now, and cannot start again. Use job.rank in the train function"
         )
+
+
+def check_nccl(variables: Collection[str]) -> None:
+    """Raise ConfigError if the preamble has started NCCL before these variables were set."""
+    if _variables_of_nccl is not None and not _variables_of_nccl.issuperset(variables):
+        raise ConfigError(
+            "the script creates a process group before it imports resilient, so NCCL lacks the "
+            "settings that a recovery needs: move `import resilient` to the top of the script"
+        )
+
+
+def _watch_nccl() -> None:
+    """Set the variables of NCCL before its first group, unless the script is unmodified."""
+
+    def create(init: Any, *args: Any, **kwargs: Any) -> None:
+        global _variables_of_nccl
+        if _variables_of_nccl is None:
+            if is_resilient_imported():
+                from resilient.devices import nccl
+
+                nccl.set_up(nccl.READ_ONCE)
+            _variables_of_nccl = set(os.environ)
+        init(*args, **kwargs)
+
+    for name, kind in getattr(sys.modules.get("torch.distributed"), "__dict__", {}).items():
+        if name.startswith("ProcessGroupNCCL"):
+            patch(kind, "__init__", around(create), until=_preamble)
 
 
 def _note(key: str) -> None:

@@ -755,8 +755,6 @@ class _Worker:
         if self._init_process_group:
             groups.join(store, start.rank, start.world_size, device)
             check()
-            if not self._has_entered and start.local_rank == 0 and start.world_size > 1:
-                groups.warn_if_not_abortable(device)
         context.first_call.fetch_seed(store)
         if start.resume_point.step and is_new:
             context.fill_record = fills.fetch_record(store)
@@ -777,6 +775,7 @@ class _Worker:
 
     def _take_device(self, local_rank: int) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
+        preamble.check_nccl(nccl.READ_ONCE)
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")

@@ -27,6 +27,11 @@ print(f"torch sees {torch.cuda.device_count()} GPUs")
 for index in range(torch.cuda.device_count()):
     gpu = torch.cuda.get_device_properties(index)
     print(f"GPU {index}: {gpu.name}, {gpu.total_memory >> 20} MiB, sm_{gpu.major}{gpu.minor}")
+if has_nccl and torch.cuda.is_available():
+    import torch.distributed as dist
+    dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1)
+    print("back end:", type(dist.group.WORLD._get_backend(torch.device("cuda"))).__name__)
+    dist.destroy_process_group()
 """
 QUESTIONS = {
     "commit": ("git", "describe", "--always", "--dirty"),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import statistics
+import time
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,8 @@ import pytest
 from resilient.control import events as ev
 from resilient.ipc import wire
 from tests.components.worker.harness import Agent
-from tests.gpu.conftest import Figure, needs_gpus
+from tests.gpu import emulator
+from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
@@ -25,6 +27,8 @@ FIRST_WAIT_S = 100.0
 SPARE_BYTES = 8 << 20
 
 SCRIPT = """
+import contextlib
+import itertools
 import os
 import threading
 import time
@@ -53,14 +57,30 @@ while True:
     link.enter(generation, (order.store_host, order.store_port), world_size)
     store = groups.connect(order.store_host, order.store_port, lambda: None)
     device = groups.pick_device(order.local_rank)
+    if generation == 0:
+        os.environ["LOCAL_RANK"] = str(order.local_rank)
+        nccl.take_over_groups(device, link.is_aborting)
     groups.join(store, order.rank, world_size, device)
     ones = torch.ones(1 << 20, device=device)
     dist.all_reduce(ones)
     assert ones[0].item() == world_size
     link.send(ev.WorkerJoined(wire.SELF, generation))
+    small = torch.ones(1, device=device)
     if order.rank == 0:
-        dist.all_reduce(ones)
+        dist.broadcast(ones, src=1)
         (OUT / f"blocked-{generation}").touch()
+        if generation % 2:  # this waits for the device, too, and holds the lock of the allocator
+            torch.empty(1 << 23, device=device)
+            torch.cuda.empty_cache()
+        elif os.environ["FILLS_QUEUE"]:
+            # The queue of the device fills up, so a launch blocks. The small kernels shift the
+            # place, so that it is a launch of NCCL in some generations.
+            for _ in range(generation // 2):
+                small.add_(1)
+            with contextlib.suppress(RuntimeError):
+                for number in itertools.count():
+                    (OUT / f"blocked-{generation}").write_text(str(number))
+                    dist.all_reduce(small)
         torch.accelerator.synchronize()
     assert link.wait_abort(generation, ENDLESS_S)
     link.send(ev.WorkerInterrupted(wire.SELF, generation, 0, ()))
@@ -74,12 +94,14 @@ while True:
 
 
 @needs_gpus(2)
-def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: Figure) -> None:
+def test_abort_destroy_and_make_again(
+    tmp_path: Path, warm: WarmServer, figure: Figure, emulated_gpus: str | None
+) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)
     made_s, left_s = [], []
     with Agent(tmp_path, warm) as agent:
-        ranks = agent.launch(script, 2, OUT=str(tmp_path))
+        ranks = agent.launch(script, 2, OUT=str(tmp_path), FILLS_QUEUE="1" * (not IS_PREVIEW))
         pids = [worker.pid for worker in ranks]
         for generation in range(NUM_GENERATIONS):
             agent.start(generation, ranks)
@@ -92,9 +114,11 @@ def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: 
             blocked = tmp_path / f"blocked-{generation}"
             agent.wait(joined, "a communicator", FIRST_WAIT_S)
             agent.wait(blocked.exists, "a rank that is blocked")
-            if generation == NUM_GENERATIONS - 1:
-                wait_until(lambda: _unfinished(agent, ranks[0]) == "all_reduce", "the record")
-                assert _unfinished(agent, ranks[1]) == ""
+            _wait_until_unchanged(blocked)
+            if generation == NUM_GENERATIONS - 1 and not IS_PREVIEW:
+                # The new back end looks for finished collectives only once a second.
+                wait_until(lambda: _unfinished(agent, ranks[1]) == "", "no record")
+                wait_until(lambda: _unfinished(agent, ranks[0]) == "broadcast", "the record")
             made_s.append(ranks[0].time_of(ev.WorkerJoined, generation))
             told_s = agent.abort(generation)
             agent.wait_all(ev.WorkerInterrupted, generation, ranks)
@@ -113,6 +137,8 @@ def test_abort_destroy_and_make_again(tmp_path: Path, warm: WarmServer, figure: 
         threads = [int(said.note) for said in worker.of(ev.Persisted)]
         assert used[-1] <= used[1] + SPARE_BYTES, f"memory of the device: {used}"
         assert threads[-1] <= threads[1], threads
+    if emulated_gpus and IS_NEW:
+        assert not any(usage.num_uses_after_free for _, usage in emulator.usages(emulated_gpus))
     figure("abort to out of the blocked collective, median of 20", _ms(left_s), "ms")
     between = [later - earlier for earlier, later in itertools.pairwise(made_s)]
     figure("one communicator to the next, median of 19", _ms(between), "ms")
@@ -124,6 +150,13 @@ def _unfinished(agent: Agent, worker: Any) -> str:
     agent.tell(wire.FindCollective(), worker)
     agent.wait(lambda: len(worker.of(wire.CollectiveFound)) > num_answers, "an answer")
     return worker.of(wire.CollectiveFound)[-1].name
+
+
+def _wait_until_unchanged(path: Path) -> None:
+    """Wait until the rank seems to start no more collectives. An earlier abort must work, too."""
+    text = None
+    while text != (text := path.read_text()):
+        time.sleep(0.05)
 
 
 def _ms(values_s: list[float]) -> float:
@@ -177,5 +210,104 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
             with pytest.raises(RuntimeError, match="aborted"):
                 send_to_itself()
             groups.leave()
+        """
+    )
+
+
+def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
+    """A rank that seems to have started none commits without waiting for the vote."""
+    python(
+        """
+        import torch.distributed as dist
+        import torch.distributed._functional_collectives as functional
+        from resilient.devices import groups, nccl
+        device = groups.pick_device(0)
+        nccl.take_over_groups(device, lambda: False)
+        groups.join_alone(device)
+        x, y, world = torch.ones(2, device=device), torch.ones(2, device=device), dist.group.WORLD
+        for call in (
+            "dist.all_reduce(x)", "dist.broadcast(x, 0)", "dist.reduce(x, 0)",
+            "dist.all_gather([y], x)", "dist.all_gather_single(y, x)",
+            "dist.reduce_scatter(y, [x])", "dist.reduce_scatter_single(y, x)",
+            "dist.all_to_all([y], [x])", "dist.all_to_all_single(y, x)",
+            "dist.gather(x, [y])", "dist.scatter(y, [x])",
+            "functional.all_reduce(x, 'sum', world).wait()",
+            "functional.all_reduce_coalesced([x], 'sum', world)[0].wait()",
+            "functional.all_gather_single(x, 0, world).wait()",
+            "functional.reduce_scatter_single(x, 'sum', 0, world).wait()",
+            "dist.batch_isend_irecv([dist.P2POp(dist.isend, x, 0), dist.P2POp(dist.irecv, y, 0)])",
+        ):
+            nccl.unconfirmed.clear()
+            before = nccl.num_started()
+            eval(call)
+            assert nccl.unconfirmed or nccl.num_started() > before, call
+        groups.leave()
+        """
+    )
+
+
+@pytest.mark.skipif(not IS_NEW, reason="the old back end checks the rank before it calls NCCL")
+def test_a_message_that_nccl_refuses_holds_back_no_later_operation(python: Any) -> None:
+    """An abort can make NCCL refuse a message in the middle of a batch, as a wrong rank does."""
+    python(
+        """
+        import torch.distributed as dist
+        from resilient.devices import groups
+        device = groups.pick_device(0)
+        groups.join_alone(device)
+        sent, received = torch.ones(3, device=device), torch.zeros(3, device=device)
+        with pytest.raises(RuntimeError, match="NCCL Send failed"):
+            with dist._coalescing_manager(device=device):
+                dist.group.WORLD.send([sent], 1, 0)
+        groups.leave()
+        groups.join_alone(device)
+        dist.all_gather_single(received, sent)
+        assert received.tolist() == [1, 1, 1]
+        groups.leave()
+        """
+    )
+
+
+@needs_gpus(2)
+@pytest.mark.parametrize("failure", ["TIMEOUT", pytest.param("COMM_ERROR", marks=only_emulated)])
+def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
+    python: Any, tmp_path: Path, failure: str
+) -> None:
+    """The votes would not know of its abort, and would confirm the wrong values."""
+    python(
+        f"""
+        import datetime, torch.distributed as dist
+        from resilient.devices import groups, nccl
+        from resilient.worker.failure import is_in_collective
+        from tests.support.waiting import wait_until
+        peer = os.fork()
+        rank = int(peer == 0)
+        os.environ.update(LOCAL_RANK=str(rank), EMULATOR_NETWORK="1")
+        try:
+            device = groups.pick_device(rank)
+            nccl.set_up()
+            nccl.take_over_groups(device, lambda: False)
+            groups.join(dist.FileStore("{tmp_path}/store"), rank, 2, device)
+            dist.all_reduce(ones := torch.ones(3, device=device))
+            assert ones[0].item() == 2
+            if rank == 1:
+                signal.pause()
+            if "{failure}" == "TIMEOUT":
+                dist.group.WORLD.set_timeout(datetime.timedelta(milliseconds=10))
+            else:
+                os.kill(peer, signal.SIGKILL)
+            dist.all_reduce(ones)
+            (backend,) = nccl.communicators()
+            wait_until(lambda: backend.get_error().name == "{failure}", "the watchdog")
+            try:
+                backend.allreduce([ones])  # only the new back end refuses this
+            except RuntimeError as error:
+                assert is_in_collective(error, has_lost_connection=False), error
+            assert not torch.cuda.current_stream().query(), "the collective was aborted"
+            groups.leave()
+            torch.accelerator.synchronize()
+        finally:
+            os.kill(peer or os.getpid(), signal.SIGKILL)
+            os.waitpid(peer, 0)
         """
     )

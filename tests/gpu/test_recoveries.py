@@ -9,7 +9,7 @@ import pytest
 
 from tests.components.worker.mesh_results import compare
 from tests.gpu import emulator
-from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.gpu.conftest import IS_NEW, IS_PREVIEW, needs_gpus, only_emulated
 from tests.jobs.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
 from tests.jobs.recovery.test_faults import recovered
 from tests.jobs.recovery.test_mesh import TOY
@@ -64,12 +64,77 @@ def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel
     expected = on_mesh(launch, parallel, 4)  # the usage of a shared run would be in another test
     if emulated_gpus:
         counts = [usage.num_communicators for _, usage in emulator.usages(emulated_gpus)]
-        assert counts == [3] * 4, "torch has created one later, for a pair of stages"
+        # With the new back end, the axis that has only one rank gets a communicator, too.
+        assert counts == [3 + IS_NEW] * 4, "torch has created one later, for a pair of stages"
+        assert not any(usage.num_splits for _, usage in emulator.usages(emulated_gpus))
     kill = "--inject=kill:rank=3,step=4"  # no replica of rank 0
     for axis in axes:
         run = on_mesh(launch, parallel, 4, kill, how=(f"--creation=mesh_{axis}:kill",))
         assert run.generations == 3 and num_deaths(run) == 2, run.text()
         compare(run.out, expected.out, exactly=True, num_untold=1)
+
+
+OWN_GROUPS = """
+import os, signal, sys, torch, torch.distributed as dist
+if "late import" not in sys.argv:
+    import resilient
+torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
+dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=device)
+if "unmodified" in sys.argv:
+    print("NVLS:", os.environ.get("NCCL_NVLS_ENABLE"))
+    sys.exit(dist.destroy_process_group())
+import resilient
+from resilient.devices import nccl
+
+def die(*args):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+@resilient.train(init_process_group=False)
+def main(job):
+    if (job.rank, job.generation) == (1, 1):
+        nccl._create = die
+    dist.init_process_group("cpu:gloo,cuda:nccl", device_id=job.device)
+    dist.all_reduce(torch.ones(1))
+    if (job.rank, job.generation) == (1, 2) and "in the split" in sys.argv:
+        die()
+    group = dist.split_group(split_ranks=[[0, 1]], backend="cuda:nccl")
+    model = torch.nn.Linear(8, 1).to(job.device)
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, 6):
+        dist.all_reduce(inputs := torch.ones(2, 8, device=job.device), group=group)
+        model(inputs).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+        if (job.rank, job.generation, step) == (1, 0, 3):
+            raise OSError("the first fault")
+
+main()
+"""
+
+
+def test_the_same_holds_for_a_script_that_binds_and_splits_its_groups(
+    launch, launcher, emulated_gpus
+):
+    """Its preamble has already started NCCL, which then reads its variables for the last time."""
+    more = () if IS_PREVIEW else ("in the split",)
+    run = launch(script=launcher.script(OWN_GROUPS), arguments=more, num_ranks=2).wait()
+    assert run.code == 0 and run.generations - 2 == num_deaths(run) == 1 + len(more), run.text()
+    assert run.stderr.count("cannot be revoked") == IS_PREVIEW, run.text()
+    (line,) = re.findall("training on cuda .*", run.stderr)
+    assert f"back end ProcessGroupNCCL{'2' * IS_NEW}, NCCL 2." in line
+    if emulated_gpus:
+        assert not any(usage.registered_bytes for _, usage in emulator.usages(emulated_gpus))
+
+
+def test_only_a_script_that_has_imported_resilient_gets_its_settings(launch, launcher):
+    script = launcher.script(OWN_GROUPS)
+    run = launch(script=script, arguments=("late import", "unmodified"), num_ranks=2).wait()
+    assert run.code == 0 and run.stdout.count("None") == 2, run.text()
+    run = launch(script=script, arguments=("late import",), num_ranks=2).wait()
+    assert run.code == 2 and "move `import resilient` to the top" in run.stderr, run.text()
 
 
 # ---------------------------------------------------------------- a broken GPU

@@ -43,7 +43,7 @@ NUM_LATER_STEPS = 3  # the first steps after a recovery may be slower
 WAIT_S = 90 if IS_EMULATED else 1800
 
 PLAIN, DEFAULTS, BASE = "torchrun", "the defaults", "no memory checkpoints"
-OUR_SETTINGS = {"NCCL_NVLS_ENABLE": "0", "NCCL_RUNTIME_CONNECT": "0"}
+OUR_SETTINGS = {"NCCL_NVLS_ENABLE": "0", "NCCL_RUNTIME_CONNECT": "0", "NCCL_LOCAL_REGISTER": "0"}
 BACK_ENDS = {"0": "ProcessGroupNCCL", "1": "ProcessGroupNCCL2"}
 
 
@@ -59,9 +59,10 @@ VARIANTS = {
     PLAIN: Variant({}, has_votes=False),
     BASE: Variant({}),
     f"{BASE}, no votes": Variant({}, has_votes=False),
-    # These two values are the defaults of NCCL. With 2, it uses NVLS if the machine has it.
+    # These three values are the defaults of NCCL. With 2, it uses NVLS if the machine has it.
     f"{BASE}, NCCL_NVLS_ENABLE=2": Variant({"NCCL_NVLS_ENABLE": "2"}),
     f"{BASE}, NCCL_RUNTIME_CONNECT=1": Variant({"NCCL_RUNTIME_CONNECT": "1"}),
+    f"{BASE}, NCCL_LOCAL_REGISTER=1": Variant({"NCCL_LOCAL_REGISTER": "1"}),
     **{
         f"{BASE}, TORCH_DIST_USE_NCCL2={value}": Variant({"TORCH_DIST_USE_NCCL2": value})
         for value, back_end in BACK_ENDS.items()

@@ -123,7 +123,6 @@ UNCHECKED_NAMES = {
     "_current_frames",  # Python documents it
     "_Function",  # a type variable of our own
     *("_scheduler", "_num_steps"),  # the attributes of our own `_Repeated`
-    "_group_end",  # only NCCL has it
     "_set_storage_data_ptr_access_error_msg",  # it improves a message in builds for GPUs
     # Older releases lack these names, so the contract tests of the frameworks check them.
     *("_initial_global_step", "_defer_save_until_validation"),

@@ -124,6 +124,7 @@ class WorkerPool:
         self.is_warm: asyncio.Future[None] | None = None
         self.detector = Detector(options.limits)
         self.rank_pages, self.peer_pages = RankPages(), PeerPages()
+        self._trains_on: wire.TrainsOn | None = None
         self._connect = connect
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
@@ -631,6 +632,9 @@ class WorkerPool:
                     "--rehearse has no effect, because it does not support GPUs, parallel=, FSDP2 "
                     "or init_process_group=False"
                 )
+            case wire.TrainsOn() if message != self._trains_on:
+                self._trains_on = message
+                self._say(f"training on {message.description}")
             case wire.CollectiveFound():
                 process.collective = message.name
             case wire.NetworkVariables():

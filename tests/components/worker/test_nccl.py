@@ -12,10 +12,10 @@ import torch
 
 from resilient.control import events as ev
 from resilient.control.model import DEVICE_LOST_EXIT_CODE
-from resilient.devices import groups, nccl
-from resilient.errors import ConfigError, DeviceFault
+from resilient.devices import groups, libnccl, nccl
+from resilient.errors import ConfigError, DeviceFault, Interrupted
 from tests.components.worker.harness import Agent
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_until
 from tests.support.warm import WarmServer
 
 CPU = torch.device("cpu")
@@ -61,6 +61,59 @@ def test_each_is_aborted_once_and_none_waits_for_another(there: list[Communicato
     nccl.aborts.begin()  # those of the next generation, which are others
     wait_aborted()
     assert [one.num_aborts for one in there] == [2, 2]
+
+
+def test_an_abandoned_creation_is_aborted_once_and_only_after_its_end(
+    there: list[Communicator],
+) -> None:
+    there.append(backend := Communicator())
+    has_begun, may_end = threading.Event(), threading.Event()
+    try:
+        with pytest.raises(Interrupted):
+            nccl._create(has_begun.is_set, backend, lambda: (has_begun.set(), may_end.wait()))
+        nccl.aborts.begin()
+        wait_aborted()
+        assert backend.num_aborts == 0
+        has_begun.clear()  # the next generation has begun
+    finally:
+        may_end.set()
+    wait_until(lambda: backend.num_aborts, "the late abort")
+    nccl.aborts.begin()
+    wait_aborted()
+    assert backend.num_aborts == 1
+
+
+@pytest.mark.parametrize("leaves", [True, False])
+def test_the_new_back_end_is_revoked_at_once_and_freed_later(
+    there: list[Communicator], monkeypatch: pytest.MonkeyPatch, leaves: bool
+) -> None:
+    there.append(backend := Communicator())
+    revoked: list[int] = []
+    monkeypatch.setattr(nccl, "_NEW", (Communicator,))
+    monkeypatch.setattr(nccl, "_IN_USE_S", ENDLESS_S if leaves else 0)
+    monkeypatch.setattr(libnccl, "can_revoke", lambda _: True)
+    monkeypatch.setattr(libnccl, "revoke", lambda its: revoked.append(its.num_aborts))
+    wait_aborted()
+    nccl.aborts.begin(is_in_use=True)
+    assert wait_until(lambda: revoked, "the revocation") == [0]
+    if leaves:
+        assert backend.num_aborts == 0
+        nccl.aborts.begin()
+    wait_until(lambda: backend.num_aborts, "the abort")
+
+
+def test_an_unknown_back_end_is_named(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    groups.join_alone(CPU)
+    groups.warn_if_not_abortable(CPU)
+    assert "does not know" not in capsys.readouterr().err
+    assert groups.describe(CPU) == f"cpu: torch {torch.__version__}, back end ProcessGroupGloo"
+    monkeypatch.setattr(groups.gloo, "can_find_connections", lambda: True)
+    monkeypatch.setattr(groups, "backend_of", lambda *_: Communicator())
+    groups.warn_if_not_abortable(CPU)
+    groups.leave()
+    assert "does not know the back end Communicator" in capsys.readouterr().err
 
 
 def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,6 +25,7 @@ class Usage(ctypes.Structure):
         ("num_communicators", ctypes.c_int64),
         ("num_splits", ctypes.c_int64),
         ("registered_bytes", ctypes.c_int64),
+        ("num_uses_after_free", ctypes.c_int64),
     )
 
 

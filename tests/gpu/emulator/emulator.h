@@ -23,7 +23,7 @@ constexpr int MAX_GPUS = 8;
 struct Usage {
   std::atomic<int64_t> used_bytes[MAX_GPUS], has_context[MAX_GPUS];
   std::atomic<int64_t> num_syncs, to_device_bytes, to_host_bytes, nccl_bytes, num_communicators;
-  std::atomic<int64_t> num_splits, registered_bytes;
+  std::atomic<int64_t> num_splits, registered_bytes, num_uses_after_free;
 };
 extern Usage* usage;
 

@@ -25,7 +25,7 @@
 #include "emulator.h"
 using namespace emulator;
 
-// A communicator is never freed. A late operation gets an error, as NCCL gives for a freed one.
+// A communicator is never freed. A late call gets an error and is counted, while NCCL could crash.
 struct ncclComm {
   std::string id;
   int rank, size, gpu;
@@ -35,7 +35,8 @@ struct ncclComm {
   ncclComm* parent;  // while this one is split from it
   std::atomic<uint64_t> num_launched, num_done;
 
-  bool must_stop() const { return is_aborted || (parent && parent->is_aborted); }
+  bool has_stopped() const { return is_aborted || is_revoked; }
+  bool must_stop() const { return is_aborted || (parent && parent->has_stopped()); }
   int neighbour(int distance) const { return (rank + size + distance) % size; }
 };
 
@@ -113,6 +114,7 @@ void wait_for_turn(ncclComm_t comm, uint64_t turn) {
 
 // Returns the error with which NCCL refuses an operation. It also fails the group of the operation.
 ncclResult_t check(ncclComm_t comm, int peer = 0) {
+  if (comm && comm->is_destroyed) usage->num_uses_after_free++;
   ncclResult_t error = !comm || comm->is_destroyed || peer >= comm->size ? ncclInvalidArgument
                        : comm->is_revoked ? ncclInvalidUsage : ncclSuccess;
   return error && group_depth ? group_error = error : error;
@@ -258,7 +260,7 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* co
   std::array<int, 3> own{color, key, parent->rank};
   std::string all = gather(parent, &own, sizeof own), id = next_child_id(parent, color);
   parent->num_done++;
-  if (parent->is_aborted) return ncclInternalError;
+  if (parent->has_stopped()) return ncclInternalError;
   if (color == NCCL_SPLIT_NOCOLOR) return ncclSuccess;
   int size = 0, rank = 0;
   for (auto& other : std::span((decltype(own)*)all.data(), parent->size))
@@ -271,6 +273,15 @@ ncclResult_t ncclCommShrink(ncclComm_t parent, int* excluded, int num_excluded, 
   int rank = parent->rank;
   for (int other : std::span(excluded, num_excluded)) rank -= other < parent->rank;
   return create(comm, next_child_id(parent, 0), parent->size - num_excluded, rank);
+}
+ncclResult_t ncclCommGetUniqueId(ncclComm_t comm, ncclUniqueId* id) {
+  *id = {};
+  return (comm->id + "+").copy(id->internal, sizeof id->internal - 1), ncclSuccess;
+}
+// A new rank has no parent.
+ncclResult_t ncclCommGrow(ncclComm_t parent, int size, const ncclUniqueId* id, int rank,
+                          ncclComm_t* comm, ncclConfig_t*) {
+  return create(comm, parent ? parent->id + "+" : id->internal, size, parent ? parent->rank : rank);
 }
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {
   wait_for_turn(comm, comm->num_launched);
@@ -289,14 +300,19 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   comm->is_aborted = true;
   return ncclCommDestroy(comm);
 }
+// This frees nothing, and ends only the kernels that have been launched so far.
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
+  if (!comm) return ncclSuccess;
+  NEEDS_VALID(comm);
   comm->is_aborted = comm->is_revoked = true;
-  return ncclCommFinalize(comm);
+  ncclResult_t result = ncclCommFinalize(comm);
+  comm->is_aborted = false;
+  return result;
 }
 // Over NVLink, no error shows that a peer is gone. Over a network, the kernel also goes on waiting.
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error) {
-  if (!comm) return ncclInvalidArgument;
-  bool is_noticed = comm->has_lost_peer && !comm->is_aborted && setting("EMULATOR_NETWORK", 0);
+  if (!comm || comm->is_destroyed) return check(comm);
+  bool is_noticed = comm->has_lost_peer && !comm->has_stopped() && setting("EMULATOR_NETWORK", 0);
   *error = is_noticed ? ncclRemoteError : ncclSuccess;
   return ncclSuccess;
 }

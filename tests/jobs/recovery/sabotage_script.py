@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import torch
+from torch.distributed import distributed_c10d
 
 from resilient import Job
 from resilient.devices import groups, nccl
@@ -32,27 +33,30 @@ parser.add_argument("--bad-gpu", type=int, help="this GPU fails in each step fro
 parser.add_argument("script")
 ARGS = parser.parse_args()
 ballast: list[torch.Tensor] = []
+members: list[int] = []  # of the group that is being created, if it is that of --creation
 
 
-def connect(device, is_aborting, group, connect=nccl._connect) -> None:
-    name, _, how = ARGS.creation.partition(":")
-    if group.group_desc == name:
+def make_group(size, rank, ranks, *args, make=distributed_c10d._new_process_group_helper, **kwargs):
+    is_target = kwargs["group_desc"] == ARGS.creation.partition(":")[0]
+    members[:] = (ranks or range(size)) if is_target else ()
+    return make(size, rank, ranks, *args, **kwargs)
+
+
+def create(is_aborting, backend, call, create=nccl._create) -> None:
+    """Strike in the first call for the group. Gloo has connected its ranks by then."""
+    how = ARGS.creation.partition(":")[2]
+    others = [ARGS.out / f"creations-{rank}" for rank in members]
+    members.clear()
+    if others:
         with open(ARGS.out / f"creations-{os.environ['RANK']}", "a") as file:
             file.write(".")
             is_second = file.tell() == 2
         if is_second and os.environ["RANK"] == "0":
-            others = [ARGS.out / f"creations-{rank}" for rank in ranks_of(group)]
             wait_at_gate(lambda: all(path.stat().st_size >= 2 for path in others))
             if how == "raise":
                 raise OSError("struck while the communicator is created")
             os.kill(os.getpid(), signal.SIGKILL if how == "kill" else signal.SIGSTOP)
-    connect(device, is_aborting, group)
-
-
-def ranks_of(group) -> list[int]:
-    return group._get_backend(torch.device("cuda")).options.global_ranks_in_group or list(
-        range(group.size())
-    )
+    create(is_aborting, backend, call)
 
 
 def take_half(job: Job) -> None:
@@ -85,7 +89,7 @@ def join(store, rank: int, world_size: int, device: torch.device, join=groups.jo
 
 
 if ARGS.creation:
-    nccl._connect = connect
+    distributed_c10d._new_process_group_helper, nccl._create = make_group, create
 if ARGS.full == "communicator":
     groups.join = join
 Job.protect = protect
