@@ -1,4 +1,4 @@
-"""Two functions of NCCL's public C interface, which torch's new back end does not pass on.
+"""Functions of NCCL's public C interface, which torch's new back end does not pass on.
 
 See https://docs.nvidia.com/deeplearning/nccl/user-guide/docs/api/comms.html.
 """
@@ -8,8 +8,11 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
+import time
 from contextlib import suppress
 from typing import Any
+
+_IN_PROGRESS = 7  # ncclInProgress
 
 
 def can_revoke(backend: Any) -> bool:
@@ -20,9 +23,15 @@ def can_revoke(backend: Any) -> bool:
 def revoke(backend: Any) -> None:
     """End the kernels and the blocked calls of a communicator, and let further operations fail.
 
-    Unlike an abort, this frees nothing. An abort must follow, also if NCCL has refused this call.
+    This closes its connections, but does not free the communicator itself. So an abort must follow,
+    also if NCCL has refused this call.
     """
-    _library().ncclCommRevoke(ctypes.c_void_p(backend.comm_ptr), 0)
+    library, pointer = _library(), ctypes.c_void_p(backend.comm_ptr)
+    state = ctypes.c_int(library.ncclCommRevoke(pointer, 0))
+    while state.value == _IN_PROGRESS:  # the script has asked for a non-blocking communicator
+        time.sleep(0.001)
+        if library.ncclCommGetAsyncError(pointer, ctypes.byref(state)):
+            break
 
 
 def last_error() -> str:

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -32,7 +33,7 @@ import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.devices import libnccl
-from resilient.errors import Interrupted
+from resilient.errors import ConfigError, Interrupted
 from resilient.patches import patch
 from resilient.private_names import require
 from resilient.state.threads import start_thread
@@ -48,6 +49,8 @@ from resilient.torch_private.process_groups import (
 SETTINGS = {
     # Torch's watchdog must neither abort communicators nor end the process. The agent decides that.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    # With this setting, a wait would abort its communicator after an error, beside our own abort.
+    "TORCH_NCCL_BLOCKING_WAIT": "0",
     # The monitoring thread must not end the process either. An abort can delay the watchdog, which
     # this thread would take for a hang.
     "TORCH_NCCL_ENABLE_MONITORING": "0",
@@ -78,19 +81,19 @@ SETTINGS = {
 """Environment variables for torch and NCCL."""
 READ_ONCE = tuple(name for name in SETTINGS if name.startswith("NCCL_"))
 """The variables that NCCL reads once in a process. Torch reads the others for each group."""
-_FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING",)
-"""Variables whose old values are overwritten. A launcher such as torchrun sets them although the
-user has not asked for it."""
+_FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT")
+"""Variables whose old values are overwritten. Launchers and scripts set them to enforce
+timeouts, which is the task of the agent here."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
-# A build for CPUs has no back end, and torch 2.13 only the old one. If a job has another one,
-# `why_not_abortable` says so.
+# A build for CPUs has no back end, and torch 2.13 only the old one. `_connect` refuses others.
 _OLD, _NEW = (
-    tuple(getattr(dist, name) for name in names if hasattr(dist, name))
-    for names in (["ProcessGroupNCCL"], ["ProcessGroupNCCL2", "ProcessGroupNCCLLazy"])
+    (getattr(dist, name),) if hasattr(dist, name) else ()
+    for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2")
 )
 _BACKENDS = _OLD + _NEW
 _IN_USE_S = 2.0
-"""For how long the training thread may go on using a communicator that was revoked."""
+"""After this time, work on the device is taken to wait for a communicator that was revoked."""
+_FAILURE = re.compile(r"NCCL .*(failed|timed out|aborted|Async Error)")
 _CHECK_EVERY_S = 0.005
 _IN_PLACE = (
     "allreduce",
@@ -108,6 +111,7 @@ _IN_PLACE = (
 unconfirmed: set[StorageWeakRef] = set()
 """The storages on the device that these methods were given since the last vote. Neither the
 version counters of the tensors nor, for single messages, the counters of NCCL show this."""
+_num_noted = 0
 
 
 def set_up(names: Iterable[str] = SETTINGS) -> None:
@@ -179,6 +183,24 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
     after_each_new_group(functools.partial(_connect, device))
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
+    _watch_captures()
+
+
+def _watch_captures() -> None:
+    """Set `aborts.has_graph` during a capture, and for ever if it has recorded any use of NCCL."""
+    had_graph, counts = False, (0, 0)
+
+    def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> None:
+        nonlocal had_graph, counts
+        had_graph, counts, aborts.has_graph = aborts.has_graph, (num_started(), _num_noted), True
+        begin(graph, *args, **kwargs)
+
+    def capture_end(graph: Any) -> None:
+        end(graph)
+        aborts.has_graph = had_graph or counts != (num_started(), _num_noted)
+
+    begin = patch(torch.cuda.CUDAGraph, "capture_begin", lambda _: capture_begin)
+    end = patch(torch.cuda.CUDAGraph, "capture_end", lambda _: capture_end)
 
 
 def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -190,11 +212,13 @@ def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _note(value: Any) -> None:
+    global _num_noted
     if isinstance(value, list | tuple):
         for item in value:
             _note(item)
     elif isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_sparse:
         unconfirmed.add(StorageWeakRef(value.untyped_storage()))
+        _num_noted += 1
 
 
 def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
@@ -202,8 +226,16 @@ def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
 
     Args:
         is_bound: the script has passed `device_id`, for this group or for the default one.
+
+    Raises:
+        ConfigError: the group has a back end for NCCL whose collectives we cannot count or abort.
     """
     backend = backend_of(group, "cuda")
+    if backend is not None and "nccl" in backend.name() and not isinstance(backend, _BACKENDS):
+        raise ConfigError(
+            f"a job could not recover safely with the back end {type(backend).__name__}: ask for "
+            '"nccl" instead, or set TORCH_DIST_USE_NCCL2=0 if you have done so'
+        )
     if isinstance(backend, _NEW):  # it ignores a second call
         backend.eager_connect_single_device(group.bound_device_id or device)
         # Torch 2.15 binds each group, and would then split all further communicators from the
@@ -246,7 +278,8 @@ def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], No
     except BaseException:  # also that of a signal handler
         is_abandoned.set()
         raise
-    created.result()
+    if (error := created.exception()) is not None:
+        raise error
 
 
 def _with_cause(error: BaseException) -> BaseException:
@@ -261,7 +294,7 @@ def _with_cause(error: BaseException) -> BaseException:
 
 def is_failure(error: BaseException) -> bool:
     """Return whether the new back end reports a failed communicator. It has no class for that."""
-    return type(error) is RuntimeError and str(error).startswith("NCCL ")
+    return type(error) is RuntimeError and bool(_FAILURE.match(str(error)))
 
 
 class Aborts:
@@ -269,15 +302,18 @@ class Aborts:
 
     The abort of the new back end is not safe beside another call. It waits for a call that is
     blocked in NCCL, and a call that waits for the abort then uses the freed communicator. So such a
-    communicator is revoked at once, and aborted only when the training thread has left. No abort
-    runs beside another abort of the same communicator, or beside its creation.
+    communicator is revoked at once, and aborted when the training thread has left, or if the device
+    stays busy. No abort runs beside another abort of the same communicator, or beside its creation.
 
     Attributes:
         device: the current device of each abort. Otherwise NCCL may create a context on GPU 0.
+        has_graph: a CUDA graph may use NCCL. Nothing is revoked then, because NCCL would free what
+            the graph still uses. An abort alone waits until the graph is gone.
     """
 
     def __init__(self) -> None:
         self.device: torch.device | None = None
+        self.has_graph = False
         self._lock = threading.Lock()
         # id of a backend -> the backend and its thread. The reference keeps the id unique.
         self._threads: dict[int, tuple[Any, threading.Thread]] = {}
@@ -332,11 +368,17 @@ class Aborts:
         with suppress(RuntimeError):  # the device is lost, so this process will end
             if self.device is not None:
                 torch.cuda.set_device(self.device)
-            if isinstance(backend, _NEW) and libnccl.can_revoke(backend):
+            if isinstance(backend, _NEW) and libnccl.can_revoke(backend) and not self.has_graph:
                 libnccl.revoke(backend)
-                # A later kernel, such as one of a CUDA graph, waits again and needs the abort.
-                self._has_left.wait(_IN_USE_S)
+                # A kernel whose launch was blocked can start late, and then needs the abort.
+                while not self._has_left.wait(_IN_USE_S) and self._is_idle():
+                    pass
             backend.abort()
+
+    def _is_idle(self) -> bool:
+        with suppress(RuntimeError):  # a graph is being captured, or the device is lost
+            return bool(torch.cuda.default_stream(self.device).query())
+        return False
 
 
 aborts = Aborts()

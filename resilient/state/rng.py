@@ -95,7 +95,7 @@ class RandomState:
             numpy.random.set_state(unpack(decode(generators.numpy), _no_tensor))
         if generators.torch:
             torch.set_rng_state(_as_tensor(generators.torch))
-        if generators.device and self._device_module is not None:
+        if generators.device and self._device_module and self._device_module.is_available():
             self._device_module.set_rng_state(_as_tensor(generators.device))
         self._numpy = None, b""
 
@@ -144,9 +144,10 @@ def _as_tensor(data: bytes) -> torch.Tensor:
 
 
 def _device_module() -> Any:
-    if not torch.accelerator.is_available():
+    """Do not ask the driver. It would fix the visible devices before a spare has got its own."""
+    if (kind := torch.accelerator.current_accelerator()) is None:
         return None
-    module = torch.get_device_module()
+    module = torch.get_device_module(kind)
     return module if hasattr(module, "get_rng_state") else None
 
 

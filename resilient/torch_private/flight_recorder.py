@@ -41,6 +41,7 @@ def unfinished_collective(since_unix_ns: int) -> str:
         unfinished = [
             (entry["time_created_ns"], entry["profiling_name"])
             for handler in _HANDLERS
+            if "nccl" not in handler or torch.distributed.is_nccl_available()
             for entry in _entries(path, handler)
             if not entry["retired"] and entry["state"] != "completed"
         ]
@@ -49,7 +50,7 @@ def unfinished_collective(since_unix_ns: int) -> str:
 
 
 def _entries(path: str, handler: str) -> Any:
-    """Return the records of one recorder. A torch without NCCL lacks one of the handlers."""
+    """Return the records of one recorder."""
     with closing(http.client.HTTPConnection("localhost")) as client:
         client.sock = socket.socket(socket.AF_UNIX)
         client.sock.settimeout(None)  # after a timeout, `shutdown` would wait with the GIL
@@ -57,4 +58,6 @@ def _entries(path: str, handler: str) -> Any:
         client.request("POST", f"/handler/{handler}", headers={"Connection": "close"})
         with client.getresponse() as answer:
             body = answer.read()
-    return json.loads(body).get("entries", []) if answer.status == http.HTTPStatus.OK else []
+    if answer.status != http.HTTPStatus.OK:
+        raise RuntimeError(f"torch answers {answer.status} to {handler}")
+    return json.loads(body).get("entries", [])

@@ -246,6 +246,28 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
     )
 
 
+def test_a_communicator_that_a_cuda_graph_uses_is_not_revoked(python: Any) -> None:
+    python(
+        f"""
+        import torch.distributed as dist
+        from resilient.devices import groups, libnccl, nccl
+        device, revoked = groups.pick_device(0), []
+        nccl.take_over_groups(device, lambda: False)
+        libnccl.revoke = revoked.append
+        x, y = torch.ones(2, device=device), torch.ones(2, device=device)
+        for call in (torch.add, dist.reduce_scatter_single, torch.add):
+            groups.join_alone(device)
+            call(y, x)
+            with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+                call(y, x)
+            graph.replay()
+            del graph
+            groups.leave()
+            assert len(revoked) == {IS_NEW and not IS_PREVIEW}
+        """
+    )
+
+
 @pytest.mark.skipif(not IS_NEW, reason="the old back end checks the rank before it calls NCCL")
 def test_a_message_that_nccl_refuses_holds_back_no_later_operation(python: Any) -> None:
     """An abort can make NCCL refuse a message in the middle of a batch, as a wrong rank does."""

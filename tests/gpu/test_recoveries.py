@@ -254,6 +254,8 @@ def test_a_healthy_step_waits_once_and_copies_only_buffers(launch, emulated_gpus
 LOOP = """
 import sys, torch, torch.distributed.checkpoint as dcp, resilient
 
+assert torch.cuda.is_available()
+
 @resilient.train
 def main(job):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1).to(job.device))
@@ -277,9 +279,10 @@ main()
 
 
 def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_path):
-    arguments = (str(tmp_path / "saved"),)
-    run = launch(script=launcher.script(LOOP), arguments=arguments, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 1, run.text()
+    """The spare has looked for GPUs before it has got the only one that its rank may see."""
+    options, arguments = ("--virtual-local-rank", KILL), (str(tmp_path / "saved"),)
+    run = launch(*options, script=launcher.script(LOOP), arguments=arguments, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 2, run.text()
 
 
 def test_a_captured_optimizer_step_gets_a_line(launch, launcher):

@@ -93,6 +93,9 @@ def of_process(
         environment.update(dict.fromkeys(OF_A_RANK))
         if slot is not None:
             environment.update(_of_device(options, slot))
+        elif options.virtual_local_rank:
+            # `torch.cuda.is_available()` would fix the visible devices before the spare has one.
+            environment["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     return environment
 
 

@@ -6,6 +6,7 @@ import os
 import textwrap
 import threading
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from resilient.control.model import DEVICE_LOST_EXIT_CODE
 from resilient.devices import groups, libnccl, nccl
 from resilient.errors import ConfigError, DeviceFault, Interrupted
 from tests.components.worker.harness import Agent
-from tests.support.waiting import ENDLESS_S, wait_until
+from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
 CPU = torch.device("cpu")
@@ -90,13 +91,16 @@ def test_the_new_back_end_is_revoked_at_once_and_freed_later(
     there.append(backend := Communicator())
     revoked: list[int] = []
     monkeypatch.setattr(nccl, "_NEW", (Communicator,))
-    monkeypatch.setattr(nccl, "_IN_USE_S", ENDLESS_S if leaves else 0)
+    monkeypatch.setattr(nccl, "_IN_USE_S", 0.001)
+    looks: list[None] = []
+    monkeypatch.setattr(nccl.aborts, "_is_idle", lambda: looks.append(None) or leaves)
     monkeypatch.setattr(libnccl, "can_revoke", lambda _: True)
     monkeypatch.setattr(libnccl, "revoke", lambda its: revoked.append(its.num_aborts))
     wait_aborted()
     nccl.aborts.begin(is_in_use=True)
     assert wait_until(lambda: revoked, "the revocation") == [0]
     if leaves:
+        wait_until(lambda: len(looks) > 2, "looks at the idle device")
         assert backend.num_aborts == 0
         nccl.aborts.begin()
     wait_until(lambda: backend.num_aborts, "the abort")
@@ -114,6 +118,9 @@ def test_an_unknown_back_end_is_named(
     groups.warn_if_not_abortable(CPU)
     groups.leave()
     assert "does not know the back end Communicator" in capsys.readouterr().err
+    monkeypatch.setattr(nccl, "backend_of", lambda *_: SimpleNamespace(name=lambda: "nccl3"))
+    with pytest.raises(ConfigError, match="with the back end SimpleNamespace"):
+        nccl._connect(CPU, None, is_bound=False)
 
 
 def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,7 +161,9 @@ def test_settings_are_made_before_the_groups(monkeypatch: pytest.MonkeyPatch) ->
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as every launcher sets it
     monkeypatch.setenv("TORCH_NCCL_DUMP_ON_TIMEOUT", "1")  # as a user may
+    monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "1")
     nccl.set_up()
+    assert os.environ["TORCH_NCCL_BLOCKING_WAIT"] == "0"
     assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0"
     assert os.environ["TORCH_NCCL_DUMP_ON_TIMEOUT"] == "1"
     assert os.environ["TORCH_NCCL_ENABLE_MONITORING"] == "0"

@@ -126,12 +126,14 @@ ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, size_t num_bytes, Work
   NEEDS_VALID(comm);
   if (group_depth)
     return held_back.push_back(std::bind(launch, comm, stream, num_bytes, work)), ncclSuccess;
-  uint64_t turn = comm->num_launched++;
+  cudaStreamCaptureStatus is_captured{};  // a replay has only the order of its stream
+  cudaStreamIsCapturing(stream, &is_captured);
+  uint64_t turn = is_captured ? 0 : comm->num_launched++;
   usage->nccl_bytes += num_bytes;
   cudaError_t error = enqueue(stream, [=] {
     wait_for_turn(comm, turn);
     if (!comm->is_destroyed) work();
-    comm->num_done++;
+    if (!is_captured) comm->num_done++;
   });
   return error ? ncclUnhandledCudaError : ncclSuccess;
 }
@@ -300,7 +302,7 @@ ncclResult_t ncclCommAbort(ncclComm_t comm) {
   comm->is_aborted = true;
   return ncclCommDestroy(comm);
 }
-// This frees nothing, and ends only the kernels that have been launched so far.
+// This keeps the communicator, and ends only the kernels that have been launched so far.
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
   if (!comm) return ncclSuccess;
   NEEDS_VALID(comm);
