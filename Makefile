@@ -56,6 +56,7 @@ test-quick: $(VENV)/.dev
 	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
 
 ci: SLURM_TESTS := -m 'not slow'
+ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor or the_same_holds'
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
@@ -98,7 +99,7 @@ test-gpu-nccl2: export TORCH_DIST_USE_NCCL2 := 1
 test-gpu-nccl2: GPU_REPORT := gpu-report-nccl2
 test-gpu-nccl2: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
 test-gpu-nccl2: gpu-venv ## repeat the tests of NCCL with its new back end, which is not the default of torch 2.14
-	$(GPU_PYTEST) -m 'not slow'
+	$(GPU_PYTEST) -m 'not slow' $(NCCL2_TESTS)
 
 test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs
 	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'

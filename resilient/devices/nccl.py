@@ -370,9 +370,10 @@ class Aborts:
                 torch.cuda.set_device(self.device)
             if isinstance(backend, _NEW) and libnccl.can_revoke(backend) and not self.has_graph:
                 libnccl.revoke(backend)
-                # A kernel whose launch was blocked can start late, and then needs the abort.
-                while not self._has_left.wait(_IN_USE_S) and self._is_idle():
-                    pass
+                while backend.comm_ptr and not self._has_left.wait(_IN_USE_S):
+                    # A kernel whose launch was blocked can start late, and then needs the abort.
+                    if backend not in communicators() or not self._is_idle():
+                        break
             backend.abort()
 
     def _is_idle(self) -> bool:

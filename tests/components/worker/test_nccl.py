@@ -25,6 +25,8 @@ CPU = torch.device("cpu")
 class Communicator:
     """An abort of it ends when it may."""
 
+    comm_ptr = 1
+
     def __init__(self, *, may_end: bool = True) -> None:
         self.num_aborts = 0
         self.may_end = threading.Event()
