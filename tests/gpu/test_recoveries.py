@@ -252,9 +252,13 @@ def test_a_healthy_step_waits_once_and_copies_only_buffers(launch, emulated_gpus
 # ---------------------------------------------------------------- threads and graphs of a script
 
 LOOP = """
-import sys, torch, torch.distributed.checkpoint as dcp, resilient
+import os, pathlib, sys, torch, torch.distributed.checkpoint as dcp, resilient
+from tests.support.waiting import wait_at_gate
 
 assert torch.cuda.is_available()
+has_spare = pathlib.Path(__file__).with_name("has-spare")
+if "RANK" not in set(os.environ):
+    has_spare.touch()
 
 @resilient.train
 def main(job):
@@ -269,6 +273,8 @@ def main(job):
         optimizer.step()
         optimizer.zero_grad()
         job.commit()
+        if step == 2:
+            wait_at_gate(has_spare.exists)
         if step == 5:
             weights = {"weight": model.module.weight.detach().cpu()}
             saved = dcp.async_save(weights, checkpoint_id=sys.argv[-1])
@@ -281,7 +287,8 @@ main()
 def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_path):
     """The spare has looked for GPUs before it has got the only one that its rank may see."""
     options, arguments = ("--virtual-local-rank", KILL), (str(tmp_path / "saved"),)
-    run = launch(*options, script=launcher.script(LOOP), arguments=arguments, num_ranks=2).wait()
+    script, env = launcher.script(LOOP), {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}  # Lightning sets it
+    run = launch(*options, script=script, arguments=arguments, num_ranks=2, env=env).wait()
     assert run.code == 0 and run.generations == 2, run.text()
 
 
