@@ -119,7 +119,7 @@ def test_the_same_holds_for_a_script_that_binds_and_splits_its_groups(
     launch, launcher, emulated_gpus
 ):
     """Its preamble has already started NCCL, which then reads its variables for the last time."""
-    more = () if IS_PREVIEW else ("in the split",)
+    more = ("in the split",) if IS_NEW and not IS_PREVIEW else ()  # only a revocation ends a split
     run = launch(script=launcher.script(OWN_GROUPS), arguments=more, num_ranks=2).wait()
     assert run.code == 0 and run.generations - 2 == num_deaths(run) == 1 + len(more), run.text()
     assert run.stderr.count("cannot be revoked") == IS_PREVIEW, run.text()
