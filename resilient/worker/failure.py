@@ -16,11 +16,15 @@ from typing import Any
 import torch
 
 from resilient.control.model import BadCheckpoint, ErrorInfo, Harm
-from resilient.devices import nccl
+from resilient.devices import groups, nccl
 from resilient.devices.device import chain
 from resilient.errors import CheckpointCorrupt, CheckpointError
+from resilient.gradients import allreduce
 from resilient.imports import user_line
 from resilient.patches import around, patch
+from resilient.state import transfer
+from resilient.torch_private import gloo, waits
+from resilient.training import votes
 
 MAX_TEXT_CHARS = 16_000
 """Longer tracebacks are shortened, because the size of a message to the agent is limited."""
@@ -28,14 +32,9 @@ _MAX_NAME_CHARS = 500
 
 _OWN_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 _TORCH_DIRECTORY = os.path.dirname(os.path.abspath(torch.__file__)) + os.sep
-_COLLECTIVE_DIRECTORIES = (
+_COLLECTIVE_PATHS = (
     os.path.join(_TORCH_DIRECTORY, "distributed") + os.sep,
-    os.path.join(_OWN_DIRECTORY, "gradients", "allreduce.py"),
-    os.path.join(_OWN_DIRECTORY, "devices", "groups.py"),
-    os.path.join(_OWN_DIRECTORY, "training", "votes.py"),
-    os.path.join(_OWN_DIRECTORY, "torch_private", "gloo.py"),
-    os.path.join(_OWN_DIRECTORY, "torch_private", "waits.py"),
-    os.path.join(_OWN_DIRECTORY, "state", "transfer.py"),
+    *(str(module.__file__) for module in (allreduce, gloo, groups, transfer, votes, waits)),
 )
 
 
@@ -116,7 +115,7 @@ def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:
         return False
     frames = traceback.extract_tb(error.__traceback__)
     return has_lost_connection or (
-        bool(frames) and frames[-1].filename.startswith(_COLLECTIVE_DIRECTORIES)
+        bool(frames) and frames[-1].filename.startswith(_COLLECTIVE_PATHS)
     )
 
 

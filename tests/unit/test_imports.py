@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import pkgutil
 import re
 import sys
 from collections.abc import Iterator
@@ -13,9 +14,11 @@ from typing import Any
 import pytest
 import torch
 
+from resilient.control.job import policy
 from resilient.frameworks import names as framework_names
 from resilient.private_names import Feature
 from resilient.torch_private import names as torch_names
+from resilient_run.workers import stacks
 from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -352,3 +355,11 @@ def test_no_function_has_more_than_20_branches() -> None:
         and (number := num_branches(node)) > 20
     ]
     assert not found
+
+
+def test_what_the_launcher_knows_only_by_its_name_exists() -> None:
+    """An agent cannot import these, so a move would change its decisions without an error."""
+    assert [path for path in stacks._WAITS if not Path(path).exists()] == []
+    for name in (policy.CONFIG_ERROR, policy.INJECTED_ERROR):
+        kind = pkgutil.resolve_name(name)
+        assert f"{kind.__module__}.{kind.__qualname__}" == name
