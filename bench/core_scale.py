@@ -20,7 +20,7 @@ from resilient.control.mesh.layout import MeshLayout, Refusal, choose
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import Config, Phase, Plan, StateCopy, Worker
 from resilient.control.ranks import from_ranks, full, spans
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5
@@ -35,7 +35,7 @@ class Stopwatch:
         self.slowest: dict[str, float] = {}
         self.label = ""
 
-    def step(self, state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
+    def step(self, state: JobState, event: ev.Event, now_s: float) -> Decision:
         start_s = time.process_time()
         decision = coordinator.step(state, event, now_s)
         took_s = time.process_time() - start_s

@@ -8,8 +8,6 @@ what the coordinator knows about this process.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from msgspec import Struct
 
 from resilient.control.mesh.parallel import Parallel
@@ -26,13 +24,11 @@ from resilient.control.model import (
     Remedy,
     Slot,
     StateCopy,
-    Wait,
     WaitKind,
     Worker,
     WorkerReport,
 )
 from resilient.control.ranks import Spans, check_spans
-from resilient.control.state import JobState
 
 
 class Message(Struct, frozen=True, tag=True):
@@ -783,25 +779,3 @@ Effect = (
     | AnswerRelease
     | Finish
 )
-
-
-class Decision(NamedTuple):
-    """The result of one step of the coordinator.
-
-    Attributes:
-        state: the new state.
-        effects: what to do, in this order.
-        wake_s: call `step` again with TimePassed at this time; None if that is not needed.
-        reason: one sentence for people. It is never parsed.
-        faults: the faults that this step has noted.
-        cause: the root cause, if this step has chosen it or has learned more about it.
-        wait: what the job waits for from now on, if this step has changed it.
-    """
-
-    state: JobState
-    effects: tuple[Effect, ...] = ()
-    wake_s: float | None = None
-    reason: str = ""
-    faults: tuple[Fault, ...] = ()
-    cause: Fault | None = None
-    wait: Wait | None = None

@@ -13,10 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Container, Mapping
 from math import inf
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from resilient.control.events import Effect
 from resilient.control.mesh.parallel import Parallel
 from resilient.control.model import (
     INSIDE,
@@ -582,3 +584,25 @@ class JobState(Durable, frozen=True):
         members = self.plan.members if self.plan else ()
         known = ((member.worker, self.member_state(member.rank)) for member in members)
         return {**{w: state for w, state in known if state is not None}, **self.unranked}
+
+
+class Decision(NamedTuple):
+    """The result of one step of the coordinator.
+
+    Attributes:
+        state: the new state.
+        effects: what to do, in this order.
+        wake_s: call `step` again with TimePassed at this time; None if that is not needed.
+        reason: one sentence for people. It is never parsed.
+        faults: the faults that this step has noted.
+        cause: the root cause, if this step has chosen it or has learned more about it.
+        wait: what the job waits for from now on, if this step has changed it.
+    """
+
+    state: JobState
+    effects: tuple[Effect, ...] = ()
+    wake_s: float | None = None
+    reason: str = ""
+    faults: tuple[Fault, ...] = ()
+    cause: Fault | None = None
+    wait: Wait | None = None

@@ -15,16 +15,13 @@ import time
 from concurrent import futures
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple
-
-import psutil
+from typing import Any
 
 from resilient.health.host_verdicts import Disk, Host
 from resilient.health.threads import in_thread
+from resilient.host_memory import num_oom_kills, total_and_free_bytes
 
 TIMEOUT_S = 1.5
-
-_CGROUP = Path("/sys/fs/cgroup")
 
 
 def read_host(
@@ -46,77 +43,9 @@ def read_host(
     return Host(**found)
 
 
-def free_memory_bytes() -> int:
-    """Return how much memory this process can still get. The limit of its cgroup counts, too."""
-    free_bytes: int = _memory()["memory_free_bytes"]
-    return free_bytes
-
-
 def _memory() -> dict[str, Any]:
-    machine = psutil.virtual_memory()
-    total, free = machine.total, machine.available
-    for group in memory_cgroups():
-        if group.is_v2:
-            limit, used = _number(group.path / "memory.max"), _number(group.path / "memory.current")
-            cached = _cached(group.path / "memory.stat", "")
-        else:
-            limit = _number(group.path / "memory.limit_in_bytes")
-            used = _number(group.path / "memory.usage_in_bytes")
-            cached = _cached(group.path / "memory.stat", "total_")
-        if limit is not None and used is not None and limit < total:
-            # The kernel can free the memory of the page cache.
-            total, free = limit, min(free, max(0, limit - used + cached))
+    total, free = total_and_free_bytes()
     return {"memory_bytes": total, "memory_free_bytes": free}
-
-
-def _cached(path: Path, prefix: str) -> int:
-    """Return the size of the page cache in bytes.
-
-    It has two lists. Files that are read again and again, such as a data set, are on the active
-    one.
-    """
-    names = "inactive_file", "active_file"
-    return sum(_counter(path, prefix + name) or 0 for name in names)
-
-
-class Cgroup(NamedTuple):
-    """A directory of the cgroup file system."""
-
-    path: Path
-    is_v2: bool
-
-
-def memory_cgroups(pid: str = "self") -> list[Cgroup]:
-    """Return the cgroups that limit the memory of a process, beginning with the innermost one.
-
-    In a container, the cgroup of the container is the root of the visible directory.
-    """
-    for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
-        _, controllers, path = line.split(":", 2)
-        is_v2 = not controllers
-        root = _CGROUP if is_v2 else _CGROUP / "memory"
-        if is_v2 and not (root / "cgroup.controllers").exists():
-            continue  # version 2 is mounted in addition to version 1, but has no controllers
-        if is_v2 or "memory" in controllers.split(","):
-            own = root / path.lstrip("/")
-            ways = [own, *own.parents] if own.is_dir() else [root]
-            return [Cgroup(up, is_v2) for up in ways if up == root or root in up.parents]
-    return []
-
-
-def num_oom_kills() -> int | None:
-    """Return how often the kernel has killed a process for lack of memory in the cgroup of this
-    process."""
-    try:
-        groups = memory_cgroups()
-    except OSError:
-        return None
-    for group in groups:
-        name = "memory.events" if group.is_v2 else "memory.oom_control"
-        found = _counter(group.path / name, "oom_kill")
-        if found is not None:
-            return found
-    return None
 
 
 def _oom() -> dict[str, Any]:
@@ -154,23 +83,3 @@ def _space(directory: str) -> Disk:
         return Disk(directory, error=error.strerror or str(error), is_needed=False)
     why = os.strerror(errno.EROFS) if status.f_flag & os.ST_RDONLY else ""
     return Disk(directory, status.f_bavail * status.f_frsize, error=why, is_needed=False)
-
-
-def _number(path: Path) -> int | None:
-    """Return the number in a file. None: there is no such file, or no limit ("max")."""
-    try:
-        return int(path.read_text())
-    except (OSError, ValueError):
-        return None
-
-
-def _counter(path: Path, name: str) -> int | None:
-    try:
-        lines = path.read_text().splitlines()
-    except OSError:
-        return None
-    for line in lines:
-        key, _, value = line.partition(" ")
-        if key == name:
-            return int(value)
-    return None

@@ -36,7 +36,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from resilient.control.cluster.hang_detector import Activity, Sight
+from resilient.control.activity import Activity, Sight
 
 HEADER_BYTES = 4096
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory

@@ -21,9 +21,10 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from resilient.control.cluster.log import Published
-from resilient.control.events import Decision, Effect, Event, Message
+from resilient.control.events import Effect, Event, Message
 from resilient.control.job.failover import FailoverInputs
 from resilient.control.model import Config, Fault, Outcome, Phase, Wait
+from resilient.control.state import Decision
 from resilient.errors import ConfigError
 
 FILE_NAME = "journal.jsonl"

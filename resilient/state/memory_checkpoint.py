@@ -33,7 +33,7 @@ from torch import Tensor
 
 from resilient.control.model import StateCopy
 from resilient.errors import CheckpointError
-from resilient.health.host import free_memory_bytes
+from resilient.host_memory import free_memory_bytes
 from resilient.ipc.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,

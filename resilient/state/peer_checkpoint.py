@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 
-from resilient.health.host import free_memory_bytes
+from resilient.host_memory import free_memory_bytes
 from resilient.ipc.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,

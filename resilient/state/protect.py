@@ -40,7 +40,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from resilient.control.events import Persist
 from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
-from resilient.health.host import free_memory_bytes
+from resilient.host_memory import free_memory_bytes
 from resilient.ipc.node_memory import MemoryCheckpoint
 from resilient.ipc.page import Activity, Page
 from resilient.state import checkpoint_reader, rank_shards, settings, shard_checks

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -26,7 +26,9 @@ from resilient.state.optimizers import keeper_of
 from resilient.stderr import say
 from resilient.torch_private.tensors import scale_of
 from resilient.training.carried import CarriedVariables
-from resilient.training.steps import Steps
+
+if TYPE_CHECKING:
+    from resilient.training.steps import Steps
 
 _WITHOUT_OPTIMIZERS = (
     nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,

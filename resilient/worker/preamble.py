@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, closing
 from typing import Any
 
-from resilient.control.cluster.hang_detector import Sight
+from resilient.control.activity import Sight
 from resilient.control.model import NEEDS_RANK
 from resilient.errors import ConfigError
 from resilient.imports import is_of_script, is_resilient_imported

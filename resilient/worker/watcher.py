@@ -29,7 +29,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from resilient import imports
-from resilient.control.cluster.hang_detector import QUANTUM_S, Activity, Sight
+from resilient.control.activity import QUANTUM_S, Activity, Sight
 from resilient.data.workers import Loader
 from resilient.devices import timeouts
 from resilient.ipc.page import Page

@@ -9,7 +9,7 @@ import pytest
 from resilient.control import events as ev
 from resilient.control.job import coordinator
 from resilient.control.model import WaitKind
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from tests.scenarios import scenario
 
 FILES = sorted(Path(__file__).parent.glob("*/*.txt"))
@@ -24,7 +24,7 @@ def test_scenario(path: Path) -> None:
 def test_each_wait_is_ended_by_its_event(monkeypatch: pytest.MonkeyPatch) -> None:
     ended, step = set(), coordinator.step
 
-    def watched(state: JobState, event: ev.Event, now_s: float) -> ev.Decision:
+    def watched(state: JobState, event: ev.Event, now_s: float) -> Decision:
         decision = step(state, event, now_s)
         if state.wait is not None and not decision.state.waits_for(state.wait.kind):
             ended.add((state.wait.kind, type(event)))

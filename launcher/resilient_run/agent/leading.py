@@ -21,7 +21,7 @@ from resilient.control.cluster import log as ch
 from resilient.control.job import failover
 from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.model import Config
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,
@@ -32,7 +32,7 @@ from resilient.errors import (
 from resilient.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 from resilient_run.agent.stores import Stores
 
-OnDecision = Callable[[JobState, ev.Event, ev.Decision, float], None]
+OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
 OnTakeOver = Callable[[JobState, failover.FailoverInputs, float], None]
 
 

@@ -29,7 +29,7 @@ from resilient.control.job import failover, late_workers
 from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
 from resilient.control.job.standby import readiness
 from resilient.control.model import FaultKind, Machine, Outcome, Phase, Plan, Slot, Status, WaitKind
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from resilient.errors import ConfigError, RendezvousError
 from resilient.rendezvous.tcp.client import ServedRendezvous
 from resilient.rendezvous.tcp.handshake import job_key
@@ -578,7 +578,7 @@ class Agent:
                 self.meeting.resign(leading.term)
 
     def _on_decision(
-        self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float
+        self, before: JobState, event: ev.Event, decision: Decision, now_s: float
     ) -> None:
         self.journal.add(now_s, event, decision)
         self.records.write(decision.effects)

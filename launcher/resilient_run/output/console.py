@@ -31,7 +31,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import describe, from_ranks, from_spans, iterate
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from resilient.errors import ConfigError
 from resilient.report.journal import Record, read_journal
 from resilient.report.summary import Recovery, Summarizer, summarize
@@ -91,7 +91,7 @@ class Console:
     # ------------------------------------------------------------ lines
 
     def tell(
-        self, before: JobState, event: ev.Event, decision: ev.Decision, now_s: float, step: int
+        self, before: JobState, event: ev.Event, decision: Decision, now_s: float, step: int
     ) -> None:
         """Print a decision of the coordinator, if it matters to the user.
 
@@ -133,7 +133,7 @@ class Console:
                 f"memory, and tries again for {by_s - now_s:.0f} s"
             )
 
-    def _tell_faults(self, before: JobState, decision: ev.Decision, step: int) -> None:
+    def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.
 
         A failed collective is usually the first sign of the death of another rank. So it is named
@@ -162,7 +162,7 @@ class Console:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")
 
-    def _tell_hang(self, before: JobState, decision: ev.Decision) -> None:
+    def _tell_hang(self, before: JobState, decision: Decision) -> None:
         """Print where the ranks hang before one is killed. Their root cause is decided later."""
         kills = any(isinstance(effect, ev.KillWorker) for effect in decision.effects)
         if not kills or before.phase is not Phase.STOPPING or FaultKind.HUNG in self._told:
@@ -172,7 +172,7 @@ class Console:
             self._told.add(FaultKind.HUNG)
             self.say(f"step {before.committed_step}: {fault_text(cause)}")
 
-    def _tell_skipped(self, decision: ev.Decision) -> None:
+    def _tell_skipped(self, decision: Decision) -> None:
         """Print that the job continues after code that has failed. Rank 0 does so for a section."""
         cause = decision.cause
         if cause is None or not cause.skips_code or decision.state.outcome is not None:

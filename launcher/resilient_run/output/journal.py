@@ -18,10 +18,10 @@ from collections.abc import Callable
 
 import msgspec
 
-from resilient.control.events import Decision, Event
+from resilient.control.events import Event
 from resilient.control.job.failover import FailoverInputs
 from resilient.control.model import Config, Outcome
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from resilient.rendezvous.codec import serialize
 from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
 

@@ -34,7 +34,7 @@ from resilient.control.job.slow_ranks import WorkSummary
 from resilient.control.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
 from resilient.control.ranks import describe, from_ranks
 from resilient.errors import ConfigError
-from resilient.health.host import num_oom_kills
+from resilient.host_memory import num_oom_kills
 from resilient.imports import IMPORTED_AHEAD
 from resilient.ipc import wire
 from resilient.ipc.node_memory import NodeMemory

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from resilient.control.cluster.hang_detector import Activity, Pulse
+from resilient.control.activity import Activity
+from resilient.control.cluster.hang_detector import Pulse
 from resilient.control.events import WorkersHung
 from resilient.control.job.slow_ranks import WorkTimes
 from resilient.control.model import Worker

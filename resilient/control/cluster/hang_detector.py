@@ -46,12 +46,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass
-from enum import IntEnum
 from math import inf
 from operator import attrgetter
 from statistics import median
 from typing import NamedTuple
 
+from resilient.control.activity import QUANTUM_S, Activity, Sight
 from resilient.control.events import PaceMeasured, WorkersHung, WorkersStill
 from resilient.control.model import START_S, TORCH_TIMEOUT_S, Worker
 
@@ -62,25 +62,10 @@ LATELY_S = 3600.0  # a recent step is one of the current or the previous period 
 SUSPECT_TIMEOUTS = 3.0  # a suspect may stand still for this many hang timeouts
 NUM_RECENT = 64  # number of steps from which the usual step time (the median) is computed
 PACE_FACTOR = 2.0  # report the step time if it has changed by more than this factor
-QUANTUM_S = 1.0  # the most that one observation adds to the time without progress
 FIRST_STEP_S = 300.0
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
 EPSILON_S = 1e-9
-
-
-class Activity(IntEnum):
-    """Activity of the training thread of a worker, as the progress page shows it."""
-
-    STARTING = 0  # runs the script up to the train function; an unmodified script stays here
-    WAITING = 1  # waits to enter a generation
-    JOINING = 2  # creates the process groups
-    BUILDING = 3  # runs the train function, before job.protect()
-    RESTORING = 4  # restores the state, in job.protect()
-    TRAINING = 5
-    SECTION = 6  # runs a section, such as an evaluation
-    FINISHED = 7  # the train function has returned
-    PERSISTING = 8  # writes a checkpoint while it waits
 
 
 _OF_THE_RUNTIME = (Activity.JOINING, Activity.RESTORING)
@@ -105,28 +90,6 @@ class Limits:
     first_step_timeout_s: float | None = None
     is_off: bool = False
     link_retry_s: float = 0.0
-
-
-class Sight(NamedTuple):
-    """One observation of a worker's training thread, which the watcher has made.
-
-    Attributes:
-        looked_s: the time of this look; 0 if there was none yet.
-        waited_s: for how long the thread has been in one wait for other ranks or for its device.
-        timeout_s: how long torch would let it wait.
-        is_debugged: it is in a debugger.
-        is_in_vote: it waits for the other ranks in a vote of the runtime.
-        waits_for_data: it waits in a data loader, and runs no code of the script there.
-        place: the innermost line of the script, as "validate (train.py:40)", or "".
-    """
-
-    looked_s: float = 0.0
-    waited_s: float = 0.0
-    timeout_s: float = TORCH_TIMEOUT_S
-    is_debugged: bool = False
-    place: str = ""
-    is_in_vote: bool = False
-    waits_for_data: bool = False
 
 
 _UNSEEN = Sight()

@@ -27,7 +27,7 @@ from resilient.control.job import coordinator, failover
 from resilient.control.job.slow_ranks import SlownessReport, SlowRanks, compare
 from resilient.control.model import Config, Outcome, Plan, Worker
 from resilient.control.ranks import from_ranks, spans
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 
 Record = ch.Published | ch.Ordered | ch.Closed
 
@@ -168,7 +168,7 @@ class LeaderDecision(NamedTuple):
     state: LeaderState
     effects: tuple[LeaderEffect, ...] = ()
     wake_s: float | None = None
-    decisions: tuple[tuple[ev.Event, ev.Decision], ...] = ()
+    decisions: tuple[tuple[ev.Event, Decision], ...] = ()
     reason: str = ""
     took_over: tuple[JobState, failover.FailoverInputs] | None = None
 
@@ -211,7 +211,7 @@ class _Turn:
         self.state = state
         self.now_s = now_s
         self.effects: list[LeaderEffect] = []
-        self.decisions: list[tuple[ev.Event, ev.Decision]] = []
+        self.decisions: list[tuple[ev.Event, Decision]] = []
         # Events that wait to be merged with equal ones, before the coordinator gets them.
         self.pending_events: list[ev.Event] = []
         self.took_over: tuple[JobState, failover.FailoverInputs] | None = None

@@ -661,7 +661,7 @@ class NodeState(Struct, frozen=True):
 
 
 class NodeDecision(NamedTuple):
-    """The result of one step of the node. The attributes are those of `events.Decision`."""
+    """The result of one step of the node. The attributes are those of `state.Decision`."""
 
     state: NodeState
     effects: tuple[NodeEffect, ...] = ()

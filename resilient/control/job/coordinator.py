@@ -80,7 +80,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient.control import events as ev
-from resilient.control.events import Decision, Event
+from resilient.control.events import Event
 from resilient.control.job import (
     inspection,
     invariants,
@@ -123,7 +123,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import Ranks, bit, from_ranks, from_spans, full, union
-from resilient.control.state import JobState, WorkerState, unranked_state_of
+from resilient.control.state import Decision, JobState, WorkerState, unranked_state_of
 
 LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"

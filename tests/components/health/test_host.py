@@ -10,10 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from resilient import host_memory
 from resilient.health import host as reader
 from resilient.health.checks import is_fit
-from resilient.health.host import memory_cgroups, read_host
+from resilient.health.host import read_host
 from resilient.health.host_verdicts import Host, judge
+from resilient.host_memory import memory_cgroups
 from tests.support.waiting import wait_until
 
 
@@ -73,7 +75,9 @@ def test_files_in_memory_are_free_memory(tmp_path: Path, monkeypatch, is_v2: boo
     prefix = "" if is_v2 else "total_"
     text = f"anon {3 << 20}\n{prefix}inactive_file {10 << 20}\n{prefix}active_file {50 << 20}\n"
     (tmp_path / "memory.stat").write_text(text)
-    monkeypatch.setattr(reader, "memory_cgroups", lambda: [reader.Cgroup(tmp_path, is_v2)])
+    monkeypatch.setattr(
+        host_memory, "memory_cgroups", lambda: [host_memory.Cgroup(tmp_path, is_v2)]
+    )
     found = read_host()
     assert (found.memory_bytes, found.memory_free_bytes) == (64 << 20, 61 << 20)
 
@@ -115,6 +119,6 @@ def test_the_kernel_tells_whom_it_killed_for_memory() -> None:
             eater.kill()
             eater.wait()
         name = "memory.events" if found[-1].is_v2 else "memory.oom_control"
-        assert reader._counter(group / name, "oom_kill") == 1
+        assert host_memory._counter(group / name, "oom_kill") == 1
     finally:
         group.rmdir()

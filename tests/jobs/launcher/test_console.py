@@ -19,6 +19,7 @@ import pytest
 
 from resilient.control import events as ev
 from resilient.control.model import Wait, WaitKind
+from resilient.control.state import Decision
 from resilient.report.journal import read_journal
 from resilient.report.summary import summarize
 from resilient.report.text import summary_text
@@ -122,7 +123,7 @@ def test_a_recovery_names_its_fault_once_and_has_the_time_of_the_report(
     job.ready_all(3.2)
     job.enter(3.2, joined_s=3.3, restored_s=3.4)
     job.step_all(3.5, 2)
-    waits = ev.Decision(job.state, wait=Wait(WaitKind.NODES, "more nodes", None))
+    waits = Decision(job.state, wait=Wait(WaitKind.NODES, "more nodes", None))
     console.tell(job.state, ev.TimePassed(), waits, 4.0, 0)
     console.close()
     assert capfd.readouterr().err.replace("resilient-run: ", "").splitlines() == [

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.health.host import memory_cgroups
+from resilient.host_memory import memory_cgroups
 from resilient.state.checkpoint_files import steps_in
 from resilient.state.writer_process import TITLE
 from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS

@@ -13,7 +13,7 @@ from resilient.control import events as ev
 from resilient.control.cluster import log as ch
 from resilient.control.job.ending import MAX_PAUSE_S
 from resilient.control.model import INSIDE, Outcome, Phase, ResumeKind, Worker
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -120,9 +120,7 @@ class DiskChecks:
 
     # ------------------------------------------------------------ the outcome
 
-    def on_decision(
-        self, term: int, event: ev.Event, decision: ev.Decision, clock_s: float
-    ) -> None:
+    def on_decision(self, term: int, event: ev.Event, decision: Decision, clock_s: float) -> None:
         """Note what a leader hears and orders, and judge its outcome when it closes the job."""
         if not self.cluster.settings.config.persists:
             return

@@ -15,6 +15,7 @@ from random import Random
 from resilient.control import events as ev
 from resilient.control.cluster import log as ch
 from resilient.control.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
+from resilient.control.state import Decision
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
@@ -326,7 +327,7 @@ class Cluster:
             self.length = step + STEPS_AFTER_HEAL
             self.note("cluster", f"the training length is {self.length}")
 
-    def decided(self, agent: SimulatedAgent, event: ev.Event, decision: ev.Decision) -> None:
+    def decided(self, agent: SimulatedAgent, event: ev.Event, decision: Decision) -> None:
         if not decision.state.excluded <= self.excluded:
             self.excluded = self.excluded | decision.state.excluded
             self.checks.outcome_checks.count_nodes()

@@ -26,7 +26,7 @@ from resilient.control.model import (
     Worker,
 )
 from resilient.control.ranks import bit
-from resilient.control.state import JobState
+from resilient.control.state import Decision, JobState
 from resilient.errors import ConfigError
 from tests.scenarios.scenario import Scenario
 
@@ -127,7 +127,7 @@ def test_after_finish_nothing_is_decided() -> None:
     assert scenario.state.finished
     for event in EXAMPLES.values():
         decision = coordinator.step(scenario.state, event, 20.0)
-        assert decision == ev.Decision(scenario.state, (), None, "the job has ended")
+        assert decision == Decision(scenario.state, (), None, "the job has ended")
 
 
 def test_the_cause_of_the_end_is_told() -> None:

@@ -32,6 +32,7 @@ from resilient.control.model import (
     Status,
     Worker,
 )
+from resilient.control.state import Decision
 from tests.scenarios.scenario import show_effects
 
 NODE = "n0"
@@ -153,7 +154,7 @@ class Walk:
         if self.rng.random() < 0.03 and not once:
             self.tell(self.rng.choice([0.0, 0.2, 40.0]), event)  # it comes twice
 
-    def _check(self, old_plan: Plan | None, decision: ev.Decision) -> None:
+    def _check(self, old_plan: Plan | None, decision: Decision) -> None:
         state = decision.state
         assert decision.wake_s is None or decision.wake_s > self.now_s, "it would spin"
         said = decision.reason.split("; ")
