@@ -52,7 +52,7 @@ def command_of(launcher: str, first: Host, out: Path, args: argparse.Namespace) 
     both = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint={first.address}:{STORE_PORT}"]
     both.append("--rdzv-id=bench")
     if launcher == "resilient-run":
-        command = ["resilient_run.cli", *both, f"--hang-timeout={args.timeout_s}"]
+        command = ["resilient_run.commands.run", *both, f"--hang-timeout={args.timeout_s}"]
         command += [str(WORKLOAD), "--mode=ddp"]
     else:
         command = ["torch.distributed.run", *both, f"--max-restarts={args.max_restarts}"]

@@ -25,7 +25,9 @@ def environment(**more: str) -> dict[str, str]:
 
 def command_of(launcher: str) -> list[str]:
     """Return the command that starts resilient-run or torchrun with this interpreter."""
-    module = {"resilient-run": "resilient_run.cli", "torchrun": "torch.distributed.run"}[launcher]
+    module = {"resilient-run": "resilient_run.commands.run", "torchrun": "torch.distributed.run"}[
+        launcher
+    ]
     return [sys.executable, "-m", module, "--standalone"]
 
 

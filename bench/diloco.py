@@ -40,7 +40,7 @@ def train(args: argparse.Namespace, *, is_diloco: bool, is_slow: bool) -> list[L
         etcd = Etcd(net, [net.add("etcd")], out / "etcd-data")
         hosts = [net.add(f"host{number}") for number in range(NUM_HOSTS)]
         command = [
-            sys.executable, "-m", "resilient_run.cli", f"--nnodes=2:{NUM_HOSTS}", "--spares=0",
+            sys.executable, "-m", "resilient_run", f"--nnodes=2:{NUM_HOSTS}", "--spares=0",
             "--rdzv-backend=etcd3", f"--rdzv-endpoint={etcd.endpoints}", "--rdzv-id=diloco",
             "--rdzv-conf=grow_delay=0", str(HERE / "diloco_workload.py"), f"--out={out}",
             f"--steps={args.steps}", f"--inner-steps={args.inner_steps}", f"--seed={args.seed}",

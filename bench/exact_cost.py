@@ -31,7 +31,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.gradients.exact import DeterministicReducer
-from resilient.worker.heap import keep_freed_memory
+from resilient.process.heap import keep_freed_memory
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers

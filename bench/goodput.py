@@ -123,7 +123,14 @@ def main() -> None:
             f"--save={statistics.mean(theirs.durations_s(is_saving=True)) - step_s:.3f}s",
             f"--overhead={max(0, 1 - step_s / statistics.mean(ours.durations_s())):.2%}",
         ]
-        command = [sys.executable, "-m", "resilient.cli", "plan", f"{name}/b/logs", *options]
+        command = [
+            sys.executable,
+            "-m",
+            "resilient_run.commands.tools",
+            "plan",
+            f"{name}/b/logs",
+            *options,
+        ]
         subprocess.run(command, env=environment(), check=True)
         plan = json.loads(subprocess.check_output([*command, "--json"], env=environment()))
         print("\nlauncher        minutes  predicted  measured", flush=True)

@@ -47,15 +47,15 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 sys.path.insert(0, str(ROOT))
 sys.path.insert(0, str(ROOT / "launcher"))
 
-from resilient.control import events as ev
-from resilient.control.cluster import node
-from resilient.control.model import StateCopy, Status
-from resilient.ipc import wire
-from resilient.rendezvous.etcd import client
-from resilient.report.journal import FILE_NAME, read_journal
-from resilient.report.summary import summarize
-from resilient_run import cli
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.model import StateCopy, Status
 from resilient_run.agent.loop import Agent
+from resilient_run.commands import run as run_command
+from resilient_run.decisions.cluster import node
+from resilient_run.rendezvous.etcd import client
+from resilient_run.report.journal import FILE_NAME, read_journal
+from resilient_run.report.summary import summarize
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 from tests.components.rendezvous.etcd_server import etcd_cluster
@@ -199,7 +199,7 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
         pair[0 if pid == 0 else 1].close()
     if pid == 0:
         AnsweringWorkers([theirs for _, theirs in pairs]).loop.run_forever()
-    options = cli.parse(
+    options = run_command.parse(
         [
             f"--nnodes={job.num_nodes - 1}:{job.num_nodes}",
             f"--nproc-per-node={NUM_SLOTS}",

@@ -22,8 +22,8 @@ from pathlib import Path
 import psutil
 from common import WORKLOAD, command_of, environment
 
-from resilient.control.events import StartWorker, WorkerReady
-from resilient.report.journal import find_journal, read_journal
+from resilient.protocol.events import StartWorker, WorkerReady
+from resilient_run.report.journal import find_journal, read_journal
 
 NUM_RANKS = 4
 TOGETHER_MB, SPARE_MB = 600, 150

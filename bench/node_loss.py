@@ -114,7 +114,7 @@ def run_once(launcher: str, kind: str, number: int, directory: Path) -> float:
             if launcher == "resilient-run":
                 etcd = Etcd(net, [etcd_host], out)
                 command = [
-                    sys.executable, "-m", "resilient_run.cli", "--nnodes=1:2",
+                    sys.executable, "-m", "resilient_run", "--nnodes=1:2",
                     "--nproc-per-node=1", "--rdzv-backend=etcd3",
                     f"--rdzv-endpoint={etcd.endpoints}", f"--rdzv-id=bench-{number}",
                     f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=ddp",

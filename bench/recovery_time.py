@@ -19,8 +19,8 @@ from pathlib import Path
 
 from common import WORKLOAD, command_of, logged_steps, remove, run
 
-from resilient.report.journal import find_journal, read_journal
-from resilient.report.summary import summarize
+from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.summary import summarize
 
 NUM_RANKS = 4
 KILL_STEP = 40

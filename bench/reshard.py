@@ -27,9 +27,17 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
-from resilient.state import reshard
-from resilient.state.reshard_plan import Even, Grid, Holders, TensorLayout, World, plan, whole
-from resilient.state.sharding import exchange, layouts_of
+from resilient.state.moving import reshard
+from resilient.state.moving.reshard_plan import (
+    Even,
+    Grid,
+    Holders,
+    TensorLayout,
+    World,
+    plan,
+    whole,
+)
+from resilient.state.moving.sharding import exchange, layouts_of
 
 # ---------------------------------------------------------------- the transfer
 

@@ -30,7 +30,7 @@ from pathlib import Path
 
 from common import environment
 
-from resilient.ipc import page
+from resilient.protocol import page
 
 NUM_RANKS, TIMEOUT_S = 2, 120.0
 CHECKS = "generators", "early value", "late value"
@@ -99,7 +99,7 @@ def measure(args: argparse.Namespace, out: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     command = [
-        sys.executable, "-m", "resilient_run.cli", f"--nnodes={NUM_RANKS}", "--rdzv-backend=c10d",
+        sys.executable, "-m", "resilient_run", f"--nnodes={NUM_RANKS}", "--rdzv-backend=c10d",
         f"--rdzv-endpoint=127.0.0.1:{port}", "--local-addr=127.0.0.1", "--rdzv-id=bench",
         f"--log-dir={out / 'logs'}", __file__, *sys.argv[1:], f"--out={out}",
     ]  # fmt: skip

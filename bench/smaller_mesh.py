@@ -18,7 +18,7 @@ from pathlib import Path
 from common import command_of, run
 
 from resilient import Parallel
-from resilient.control.mesh.layout import expected_throughput
+from resilient.protocol.mesh.layout import expected_throughput
 
 NUM_LAYERS, WIDTH, STEPS_PER_MESH = 6, 4, 6
 ROWS = (

@@ -31,7 +31,7 @@ from torch.utils.data import DataLoader, DistributedSampler, StackDataset
 from transformer_model import Transformer
 
 import resilient
-from resilient.worker.heap import keep_freed_memory
+from resilient.process.heap import keep_freed_memory
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)

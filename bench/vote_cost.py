@@ -15,7 +15,7 @@ import time
 import torch
 import torch.distributed as dist
 
-from resilient.training.votes import Votes
+from resilient.loop.votes import Votes
 
 WARMUP_STEPS = 10
 

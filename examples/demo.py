@@ -38,7 +38,7 @@ CHECKPOINT_EVERY = 20
 KILLS = {130: 1, 270: 0}
 SHOW_EVERY = 100
 HERE = Path(__file__).resolve().parent
-MODULES = {"torchrun": "torch.distributed.run", "resilient-run": "resilient_run.cli"}
+MODULES = {"torchrun": "torch.distributed.run", "resilient-run": "resilient_run.commands.run"}
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

@@ -24,9 +24,9 @@ from pathlib import Path
 import psutil
 import torch
 
-from resilient.report.journal import find_journal, read_journal
-from resilient.report.metrics import curve_of
-from resilient.report.summary import summarize
+from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.metrics import curve_of
+from resilient_run.report.summary import summarize
 
 HERE = Path(__file__).parent
 SCRIPT = [
@@ -40,7 +40,15 @@ TIMEOUT_S = 900
 
 
 def agent(logs: Path, gpus: Sequence[str], *options: str) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "resilient_run.cli", "--log-dir", str(logs), *options, *SCRIPT]
+    command = [
+        sys.executable,
+        "-m",
+        "resilient_run.commands.run",
+        "--log-dir",
+        str(logs),
+        *options,
+        *SCRIPT,
+    ]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
     log = open(logs.parent / f"{logs.name}.txt", "ab")
     return subprocess.Popen(command, env=environment, stdout=log, stderr=log)
@@ -137,7 +145,9 @@ def main() -> None:
         for node in nodes:
             if node.poll() is None:
                 pull_the_plug(node)
-    subprocess.run([sys.executable, "-m", "resilient.cli", "report", str(broken)], check=True)
+    subprocess.run(
+        [sys.executable, "-m", "resilient_run.commands.tools", "report", str(broken)], check=True
+    )
     if arguments.plot:
         plot(arguments.plot, whole, broken)
     print(f"logs: {base}")

@@ -80,7 +80,7 @@ def begin(init_pid: int) -> None:
 
 def run_agent(init_pid: int, argv: list[str]) -> int:
     """`resilient-run` on a host, for a process that is forked from the warm server."""
-    from resilient_run.cli import main
+    from resilient_run.commands.run import main
 
     begin(init_pid)
     return main(argv)
@@ -88,7 +88,7 @@ def run_agent(init_pid: int, argv: list[str]) -> int:
 
 def run_doctor(init_pid: int, argv: list[str]) -> int:
     """Do the same for `resilient doctor --node-test`."""
-    from resilient_run.doctor import main
+    from resilient_run.commands.doctor_nodes import main
 
     begin(init_pid)
     return main(argv)

@@ -128,7 +128,7 @@ class Job:
         argv = self.command_line(logs, *more, **changed)
         process: Process
         if cold:
-            command = [sys.executable, "-m", "resilient_run.cli", *argv]
+            command = [sys.executable, "-m", "resilient_run", *argv]
             process = Command(host, name, command, self.directory)
         else:
             process = WarmProcess(self.warm, host, name, argv, self.directory)
@@ -173,7 +173,7 @@ class Job:
 
     def drain(self, node: str, on: Host) -> tuple[int, str]:
         """Run `resilient drain` on this host. Return its exit code and its output."""
-        command = [sys.executable, "-m", "resilient.cli", "drain", node]
+        command = [sys.executable, "-m", "resilient_run.commands.tools", "drain", node]
         process = Command(on, f"{self.run_id}-drain-{node}", command, self.directory)
         self.wait_until(lambda: not process.is_running, "resilient drain ends")
         return process.wait(), process.stdout + process.stderr

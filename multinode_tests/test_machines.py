@@ -23,10 +23,10 @@ from multinode_tests import checkers, hosts
 from multinode_tests.history import History
 from multinode_tests.hosts import Host, Network
 from multinode_tests.jobs import Agent, Job, on_standby
-from resilient import cli
-from resilient.report.journal import find_journal, read_journal
-from resilient.report.summary import summarize
-from resilient.report.text import summary_text
+from resilient_run.commands import tools
+from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.summary import summarize
+from resilient_run.report.text import summary_text
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
@@ -55,7 +55,7 @@ def net(machine: None, tmp_path: Path) -> Iterator[Network]:
 def status(agent: Agent) -> str:
     """Return the output of `resilient status` for this agent."""
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        cli.main(["status", str(agent.logs)])
+        tools.main(["status", str(agent.logs)])
     return output.getvalue()
 
 

@@ -1,4 +1,8 @@
-"""PyTorch training that continues in the same processes when a rank dies, hangs or raises an error.
+"""The part of fault-tolerant PyTorch training that runs in a training process. Begin to read at
+loop/steps.py.
+
+The training continues in the same processes when a rank dies, hangs or raises an error. Everything
+that runs outside of these processes is in the package `resilient_run`.
 
 A training script needs two names of this package: the decorator `resilient.train`, and the class
 `resilient.Job` of the object that the decorated function gets. Importing the package does not
@@ -27,13 +31,13 @@ from resilient.errors import (
 )
 
 if TYPE_CHECKING:
-    from resilient.control.mesh.parallel import Parallel
-    from resilient.launching.local import launch
-    from resilient.launching.on_ray import launch_on_ray
-    from resilient.state.objects import State
-    from resilient.training.diloco import DiLoCo
-    from resilient.training.job import Job
-    from resilient.worker.train import train
+    from resilient.loop.diloco import DiLoCo
+    from resilient.loop.job import Job
+    from resilient.process.train import train
+    from resilient.protocol.mesh.parallel import Parallel
+    from resilient.state.objects.plain import State
+    from resilient_run.commands.launch.local import launch
+    from resilient_run.commands.launch.on_ray import launch_on_ray
 
 __all__ = [
     "CheckpointCorrupt",
@@ -57,13 +61,13 @@ __all__ = [
     "train",
 ]
 _MODULES = {
-    "DiLoCo": "resilient.training.diloco",
-    "Job": "resilient.training.job",
-    "Parallel": "resilient.control.mesh.parallel",
-    "State": "resilient.state.objects",
-    "launch": "resilient.launching.local",
-    "launch_on_ray": "resilient.launching.on_ray",
-    "train": "resilient.worker.train",
+    "DiLoCo": "resilient.loop.diloco",
+    "Job": "resilient.loop.job",
+    "Parallel": "resilient.protocol.mesh.parallel",
+    "State": "resilient.state.objects.plain",
+    "launch": "resilient_run.commands.launch.local",
+    "launch_on_ray": "resilient_run.commands.launch.on_ray",
+    "train": "resilient.process.train",
 }
 """The module of each name that is imported when it is first used."""
 

@@ -36,15 +36,19 @@ This page describes every public name of the package. The [guide](../guide/scrip
 script uses them."""
 
 API = (
-    ("worker/train.py", "train", "resilient.train"),
-    ("training/job.py", "Job", "resilient.Job"),
-    ("data/loader.py", "JobLoader", "The loader"),
-    ("state/objects.py", "State", "resilient.State"),
-    ("control/mesh/parallel.py", "Parallel", "resilient.Parallel"),
-    ("gradients/pipeline.py", "Pipeline", "The pipeline"),
-    ("training/diloco.py", "DiLoCo", "resilient.DiLoCo"),
-    ("launching/local.py", "launch", "resilient.launch"),
-    ("launching/on_ray.py", "launch_on_ray", "resilient.launch_on_ray"),
+    ("resilient/process/train.py", "train", "resilient.train"),
+    ("resilient/loop/job.py", "Job", "resilient.Job"),
+    ("resilient/data/loader.py", "JobLoader", "The loader"),
+    ("resilient/state/objects/plain.py", "State", "resilient.State"),
+    ("resilient/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
+    ("resilient/gradients/pipeline.py", "Pipeline", "The pipeline"),
+    ("resilient/loop/diloco.py", "DiLoCo", "resilient.DiLoCo"),
+    ("launcher/resilient_run/commands/launch/local.py", "launch", "resilient.launch"),
+    (
+        "launcher/resilient_run/commands/launch/on_ray.py",
+        "launch_on_ray",
+        "resilient.launch_on_ray",
+    ),
 )
 """The file, the name and the heading of each section."""
 
@@ -170,7 +174,7 @@ def function_blocks(name: str, node: ast.FunctionDef) -> Iterator[str]:
 
 def definitions(file: str) -> dict[str, ast.ClassDef | ast.FunctionDef]:
     """Return the classes and functions of a file. Of overloads, the implementation comes last."""
-    body = ast.parse((ROOT / "resilient" / file).read_text()).body
+    body = ast.parse((ROOT / file).read_text()).body
     return {node.name: node for node in body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
 
 
@@ -186,7 +190,7 @@ def api_page() -> Iterator[str]:
             yield from function_blocks(heading, node)
     yield "## Errors"
     errors = []
-    for name, node in definitions("errors.py").items():
+    for name, node in definitions("resilient/errors.py").items():
         prose, attributes = parse_docstring(node)
         text = " ".join([prose, *(f"{label}: {text}" for label, text in attributes)])
         errors.append((f"`resilient.{name}({', '.join(map(ast.unparse, node.bases))})`", text))

@@ -2,6 +2,6 @@
 
 import sys
 
-from resilient_run.cli import main
+from resilient_run.commands.run import main
 
 sys.exit(main())

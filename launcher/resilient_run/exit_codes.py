@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 
-from resilient.control.model import Fault, Outcome
+from resilient.protocol.model import Fault, Outcome
 
 EXIT_CODES = {
     Outcome.DONE: 0,

@@ -25,17 +25,17 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
-from resilient.control.cluster.hang_detector import Limits
-from resilient.control.cluster.node import NodeConfig
-from resilient.control.model import Config
 from resilient.errors import ConfigError
-from resilient.health.custom_checks import LONG_TIMEOUT_S
-from resilient.ipc.endpoints import split_host_port
-from resilient.ipc.injections import KINDS
-from resilient.ipc.startup import CheckpointOptions
+from resilient.protocol.injections import KINDS
+from resilient.protocol.model import Config
+from resilient.protocol.startup import CheckpointOptions
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
+from resilient_run.decisions.cluster.hang_detector import Limits
+from resilient_run.decisions.cluster.node import NodeConfig
+from resilient_run.health.custom_checks import LONG_TIMEOUT_S
 from resilient_run.network import addresses
+from resilient_run.network.endpoints import split_host_port
 from resilient_run.network.names import NodeName
 from resilient_run.zygote.zygote import Launch, die_with_parent
 

@@ -17,12 +17,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from resilient.control.model import Config
 from resilient.errors import ConfigError
-from resilient.ipc.endpoints import join_host_port, split_host_port
-from resilient.rendezvous.etcd import options as etcd_options
+from resilient.protocol.model import Config
 from resilient.stderr import one_line, write
 from resilient.torch_private.elastic import parse_rendezvous_config
+from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.rendezvous.etcd import options as etcd_options
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
@@ -59,7 +59,7 @@ class RendezvousOptions:
     Attributes:
         backend: "memory" (a job on one node), "etcd3" or "c10d".
         run_id: the id of the job. It is the same on all nodes.
-        spec: options that must be the same on all nodes. See resilient.rendezvous.JobSpec.
+        spec: options that must be the same on all nodes. See resilient_run.rendezvous.JobSpec.
         secret: the secret of the job, for c10d. b"": there is none. With etcd, the job makes one.
         etcd: the `EtcdOptions`, for etcd3.
         host, port: the endpoint, for c10d.

@@ -25,11 +25,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from resilient.control.model import Outcome
 from resilient.errors import ConfigError
-from resilient.health import machine_file
+from resilient.protocol.model import Outcome
 from resilient.stderr import one_line, write
 from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.health import machine_file
 
 FIRST_PORT, NUM_PORTS = 20000, 9000
 """The job id selects one of these ports, because two jobs may share a node. They lie below the

@@ -24,9 +24,9 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
+from resilient.data.processes import Loader, Loading, LoadRequest, WorkerRandom
 from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
-from resilient.data.workers import Loader, Loading, LoadRequest, WorkerRandom
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import (
     Dealer,
@@ -38,7 +38,7 @@ from resilient.gradients.batches import (
     runs_of,
 )
 from resilient.state.gather import is_equal_on_all_ranks
-from resilient.state.rng import Generators, RandomState, set_seed
+from resilient.state.small.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")

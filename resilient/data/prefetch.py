@@ -26,9 +26,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from resilient.data.sampling import parts_of
 from resilient.errors import ConfigError
-from resilient.state.marks import attributes_of
-from resilient.state.rng import Generators, RandomState
-from resilient.state.values import is_generator, is_plain_object
+from resilient.state.objects.marks import attributes_of
+from resilient.state.objects.values import is_generator, is_plain_object
+from resilient.state.small.rng import Generators, RandomState
 
 Tag = TypeVar("Tag")
 

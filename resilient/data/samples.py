@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from resilient.state.marks import attributes_of
-from resilient.state.values import is_plain_object
+from resilient.state.objects.marks import attributes_of
+from resilient.state.objects.values import is_plain_object
 
 NUM_ROWS = 64
 """The number of evenly spaced entries that are read from each column."""

@@ -26,8 +26,8 @@ from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
 from resilient.state.gather import gather, is_equal_on_all_ranks
-from resilient.state.rng import Generators, RandomState
-from resilient.state.values import Converter, dump, fill, is_generator, load
+from resilient.state.objects.values import Converter, dump, fill, is_generator, load
+from resilient.state.small.rng import Generators, RandomState
 
 _PLACES = (("rank", "num_replicas"), ("rank", "world_size"), ("process_index", "num_processes"))
 """The attributes in which samplers keep their rank and the number of ranks."""

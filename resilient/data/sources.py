@@ -27,12 +27,12 @@ from torch import Tensor
 
 from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.interfaces import Hooks
+from resilient.data.processes import MAX_DEATHS
 from resilient.data.splitting import Cut, ShardBatch, Splitter
-from resilient.data.workers import MAX_DEATHS
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import mix
-from resilient.state.rng import set_seed
-from resilient.state.values import dump, load
+from resilient.state.objects.values import dump, load
+from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate, get_w
 from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
-from resilient.state.rng import set_seed
+from resilient.state.small.rng import set_seed
 
 WORKER_OPTIONS = (
     "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",

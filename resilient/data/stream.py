@@ -40,7 +40,7 @@ from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.state.gather import gather, group_of
-from resilient.state.rng import RandomState, set_seed
+from resilient.state.small.rng import RandomState, set_seed
 from resilient.torch_private import gloo
 from resilient.torch_private.data_loader import keeping_child_handler
 from resilient.torch_private.process_groups import is_group_fake

@@ -1,1 +1,2 @@
-"""The device of a rank and its process groups, which a fault must be able to abort."""
+"""The device of a rank and its process groups, which a fault must be able to abort. Begin to read
+at groups.py."""

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 
 import torch
 
-from resilient.control.model import Harm
+from resilient.protocol.model import Harm
 
 _HARDWARE = frozenset({46, 214, 220, 226, 802})
 """CUDA errors of broken hardware: devices unavailable, ECC error, NVLink error, contained error,

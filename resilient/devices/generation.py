@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
-from resilient.control.model import ResumePoint
-from resilient.ipc.page import Page
+from resilient.protocol.model import ResumePoint
+from resilient.protocol.page import Page
 
 
 @dataclass(frozen=True)

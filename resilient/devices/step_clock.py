@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import torch
 
 from resilient.devices.device import is_capturing
-from resilient.ipc.page import Page, StepTimes
+from resilient.protocol.page import Page, StepTimes
 from resilient.torch_private import waits
 from resilient.torch_private.tensors import current_backward
 

@@ -1,4 +1,4 @@
-"""Adapters for training frameworks that run their own training loop.
+"""Adapters for training frameworks that run their own training loop. Begin to read at loop.py.
 
 An adapter gives the framework's trainer a loader that divides the samples among the ranks. It
 protects the state of the trainer, and makes the trainer continue with the right step when the train

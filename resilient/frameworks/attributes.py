@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from resilient.imports import is_script_module
-from resilient.state.objects import Attributes
+from resilient.state.objects.plain import Attributes
 
 
 class ScriptAttributes:

@@ -28,7 +28,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.data.loader import FrameworkLoader, Normalization
-from resilient.data.workers import skip_first_draw
+from resilient.data.processes import skip_first_draw
 from resilient.errors import ConfigError
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import ScriptAttributes, by_class
@@ -36,7 +36,7 @@ from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.loop import Loop
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
 from resilient.patches import around, patch
-from resilient.state.objects import Fields, Replicated
+from resilient.state.objects.plain import Fields, Replicated
 
 _SUMS = (
     "_total_loss_scalar",

@@ -20,7 +20,7 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
-from resilient.data.workers import skip_first_draw
+from resilient.data.processes import skip_first_draw
 from resilient.devices import timeouts
 from resilient.errors import ConfigError
 from resilient.frameworks.attributes import ScriptAttributes, by_class
@@ -28,7 +28,7 @@ from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
 from resilient.frameworks.loop import Loop, OpenSection
 from resilient.patches import patch
-from resilient.state.objects import Fields, Replicated
+from resilient.state.objects.plain import Fields, Replicated
 
 
 class _LightningState(Replicated):

@@ -26,8 +26,8 @@ from resilient.frameworks.names import ADAPTIVE_ENTROPY, ROLLOUTS
 from resilient.patches import patch
 from resilient.private_names import require
 from resilient.state.gather import gather
-from resilient.state.objects import Replicated
-from resilient.state.values import dump, load
+from resilient.state.objects.plain import Replicated
+from resilient.state.objects.values import dump, load
 
 _VALUES = ("_step", "entropy_coef", "_last_world_entropy")
 """The number of backward passes, and the state of GRPO's adaptive entropy bonus."""

@@ -38,7 +38,7 @@ from resilient.gradients.batches import GlobalBatch, mix
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
-from resilient.state.rng import set_seed
+from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.ddp import bypass_reducer
 from resilient.torch_private.tensors import fsdp_modules
@@ -48,7 +48,7 @@ class Gradients:
     """Averages the gradients of all data-parallel modules in one generation.
 
     Attributes:
-        group: the process group of DDP, if the ranks train in groups; see training/diloco.py.
+        group: the process group of DDP, if the ranks train in groups; see loop/diloco.py.
 
     Args:
         exact: the argument of `@resilient.train`.

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from resilient.control.mesh.parallel import Parallel
 from resilient.errors import ConfigError
+from resilient.protocol.mesh.parallel import Parallel
 from resilient.torch_private.tensors import tree_leaves, tree_map
 
 if TYPE_CHECKING:

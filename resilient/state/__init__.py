@@ -1,19 +1,9 @@
-"""The training state of a worker: how it is kept, copied, sent to other ranks and written to disk.
+"""The training state: how it is kept, copied, moved and written. Begin to read at protect.py.
 
-* `protect` keeps the state of a process, so that the training can continue after a fault.
-* `restore` gives each rank of a new generation its share of the state, which `parts` defines.
-  `rank_shards` finds whole tensors that differ between the ranks, and `owners` the objects that
-  only some ranks have.
-* `registry` and `optimizers` read and write the objects that are equal on all replicas.
-* `rank_state` keeps the small state of each rank. It reads the other objects with `objects`,
-  `values` and `marks`, the buffers with `buffers`, and the generators with `rng`.
-* `fills` puts off the initialisation of parameters that are going to be restored.
-* `committed` and `snapshot` hold the last committed step, and notice when it is overwritten.
-* `transfer` moves tensors between ranks. `reshard` uses it to fill the parts of a new mesh, which
-  `sharding` describes and `shard_checks` checks.
-* `memory_checkpoint` and `peer_checkpoint` keep copies in host memory. `checkpoint_writer` and
-  `checkpoint_reader` handle checkpoints on disk. `writer_process` writes them outside the workers.
-* `encoding` converts plain values to bytes, and `gather` exchanges them between ranks.
-* `export` writes a protected object as a plain state dict. `fingerprint` computes checksums of
-  tensors.
+    objects/   reads and writes modules, optimizers and other objects
+    small/     the generators and the other values that each rank keeps for itself
+    moving/    the restore, with the transfer between ranks and the resharding
+    places/    the checkpoints in the memory of the node, and those on disk
+
+All of them hand the state around as a `StateSnapshot` (snapshot.py).
 """

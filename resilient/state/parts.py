@@ -19,8 +19,8 @@ from typing import TypeAlias
 
 import msgspec
 
-from resilient.control.model import StateCopy
 from resilient.errors import CheckpointCorrupt
+from resilient.protocol.model import StateCopy
 from resilient.state.encoding import Node
 from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor, local_tensor

@@ -37,28 +37,36 @@ import torch
 from torch import Tensor, nn
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from resilient.control.events import Persist
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
 from resilient.host_memory import free_memory_bytes
-from resilient.ipc.node_memory import MemoryCheckpoint
-from resilient.ipc.page import Activity, Page
-from resilient.state import checkpoint_reader, rank_shards, settings, shard_checks
-from resilient.state.checkpoint_files import DiskRequest, steps_in
+from resilient.protocol.activity import Activity
+from resilient.protocol.events import Persist
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.node_memory import MemoryCheckpoint
+from resilient.protocol.page import Page
 from resilient.state.committed import EVERYTHING, NOTHING, PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import Node
 from resilient.state.fingerprint import checksum, checksums_of
 from resilient.state.gather import gather, gather_words
-from resilient.state.memory_checkpoint import (
+from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving.restore import Holdings, RankOptions, Restoration, offer_of
+from resilient.state.moving.routes import Offer
+from resilient.state.moving.transfer import Link
+from resilient.state.objects import settings
+from resilient.state.objects.plain import MAX_SMALL_BYTES, Replicated
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.objects.values import load
+from resilient.state.owners import Owners, find_owners, object_of
+from resilient.state.parts import Mesh, Placement, as_part, placement_of
+from resilient.state.places import checkpoint_reader
+from resilient.state.places.checkpoint_files import DiskRequest, steps_in
+from resilient.state.places.memory_checkpoint import (
     AUTOMATIC,
     MAX_SHARE_OF_MEMORY,
     MemoryCheckpoints,
     Readiness,
 )
-from resilient.state.objects import MAX_SMALL_BYTES, Replicated
-from resilient.state.owners import Owners, find_owners, object_of
-from resilient.state.parts import Mesh, Placement, as_part, placement_of
-from resilient.state.rank_state import (
+from resilient.state.small.rank_state import (
     EpochStart,
     RankState,
     is_comparison_due,
@@ -66,12 +74,7 @@ from resilient.state.rank_state import (
     record_of,
     with_values_of,
 )
-from resilient.state.registry import ProtectedObjects
-from resilient.state.restore import Holdings, RankOptions, Restoration, offer_of
-from resilient.state.routes import Offer
 from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
-from resilient.state.transfer import Link
-from resilient.state.values import load
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
 
@@ -702,7 +705,7 @@ class Protected:
     def keeps_copy(self) -> bool:
         """Whether each commit copies the tensor state to host memory, because the script changes it
         all through a step. The optimizer state may then differ between the groups, and that of any
-        group can serve a new rank; see training/diloco.py."""
+        group can serve a new rank; see loop/diloco.py."""
         return self.local_group is not None
 
     @property
@@ -1565,6 +1568,6 @@ def _no_group() -> None:
 def disk_module() -> Any:
     """Import `checkpoint_writer`. Only jobs with a checkpoint directory need it, and it imports
     `torch.distributed.checkpoint`, which takes a while."""
-    from resilient.state import checkpoint_writer
+    from resilient.state.places import checkpoint_writer
 
     return checkpoint_writer

@@ -1,4 +1,4 @@
-"""Everything that uses private names of torch.
+"""Everything that uses private names of torch. Begin to read at names.py.
 
 torch may change a private name in any release. So the other packages import public names only, and
 a test enforces this. The tests in tests/components/torch_private state what torch must do for each

@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 
 import resilient
 from bench.transformer_model import Transformer
+from resilient.loop.votes import Votes
 from resilient.state.fingerprint import checksum
-from resilient.state.memory_checkpoint import MemoryCheckpoints
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.torch_private.process_groups import backend_of
-from resilient.training.votes import Votes
 
 parser = argparse.ArgumentParser()
 parser.add_argument("kind", choices=("DDP", "FSDP2"))

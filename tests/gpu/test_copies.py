@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
-from resilient.control.model import StateCopy
-from resilient.ipc.node_memory import NodeMemory
-from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory import NodeMemory
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
 from resilient.state.snapshot import StateSnapshot, ToHost
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_hardware

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.ipc import wire
+from resilient.protocol import events as ev
+from resilient.protocol import wire
 from tests.components.worker.harness import Agent
 from tests.gpu import emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
@@ -37,11 +37,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from resilient.control import events as ev
-from resilient.ipc import wire
+from resilient_run.decisions import events as ev
+from resilient.protocol import wire
 from resilient.devices import groups
 from resilient.devices import nccl
-from resilient.worker.agent_client import AgentClient
+from resilient.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS_S
 
 OUT = Path(os.environ["OUT"])
@@ -300,7 +300,7 @@ def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
         f"""
         import datetime, torch.distributed as dist
         from resilient.devices import groups, nccl
-        from resilient.worker.failure import is_in_collective
+        from resilient.process.failure import is_in_collective
         from tests.support.waiting import wait_until
         peer = os.fork()
         rank = int(peer == 0)

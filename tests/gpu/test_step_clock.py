@@ -11,7 +11,7 @@ import torch
 
 from resilient.devices import step_clock
 from resilient.devices.step_clock import StepClock
-from resilient.ipc.page import Page
+from resilient.protocol.page import Page
 from tests.gpu.conftest import only_hardware
 
 

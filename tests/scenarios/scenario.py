@@ -67,9 +67,8 @@ from typing import Any
 
 from msgspec.structs import fields, replace
 
-from resilient.control import events as ev
-from resilient.control.job import coordinator
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     BadCheckpoint,
     Config,
     ErrorInfo,
@@ -89,8 +88,9 @@ from resilient.control.model import (
     Worker,
     WorkerReport,
 )
-from resilient.control.ranks import from_spans, iterate
-from resilient.control.state import Ending, JobState
+from resilient.protocol.ranks import from_spans, iterate
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import Ending, JobState
 
 NODE = "n0"
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.job import coordinator
-from resilient.control.model import WaitKind
-from resilient.control.state import Decision, JobState
+from resilient.protocol import events as ev
+from resilient.protocol.model import WaitKind
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios import scenario
 
 FILES = sorted(Path(__file__).parent.glob("*/*.txt"))

@@ -3,8 +3,9 @@
 `python -m tests.simulation.mutants [NAME...]` prints which check finds each mistake, and after
 how many seeds.
 
-A mistake is a function that stands in for one in resilient/control, and is given the right one as
-its first argument. Its name is the mutation's, its docstring says what was programmed wrong.
+A mistake is a function that stands in for one in launcher/resilient_run/decisions, and is given the
+right one as its first argument. Its name is the mutation's, its docstring says what was programmed
+wrong.
 """
 
 from __future__ import annotations
@@ -23,31 +24,9 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader, node
-from resilient.control.cluster import log as ch
-from resilient.control.job import (
-    coordinator,
-    ending,
-    exchange,
-    failover,
-    inspection,
-    machines,
-    membership,
-    next_members,
-    node_test,
-    policy,
-    recovery,
-    standby,
-    transitions,
-    waits,
-    workers,
-)
-from resilient.control.job import resume_point as resume_points
-from resilient.control.job.draft import DecisionDraft
-from resilient.control.job.membership import Membership
-from resilient.control.job.policy import FaultVerdict
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol import resume_point as resume_points
+from resilient.protocol.model import (
     BadCheckpoint,
     Group,
     Outcome,
@@ -60,8 +39,25 @@ from resilient.control.model import (
     WaitKind,
     Worker,
 )
-from resilient.control.ranks import Ranks, from_ranks, iterate, spans
-from resilient.control.state import Ending, JobState, WorkerState
+from resilient.protocol.ranks import Ranks, from_ranks, iterate, spans
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults import node_test, policy
+from resilient_run.decisions.faults.policy import FaultVerdict
+from resilient_run.decisions.job import (
+    coordinator,
+    ending,
+    failover,
+    inspection,
+    machines,
+    orders,
+    recovery,
+    transitions,
+)
+from resilient_run.decisions.members import exchange, membership, next_members, standby, waits
+from resilient_run.decisions.members.membership import Membership
+from resilient_run.decisions.state import Ending, JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
 
@@ -422,7 +418,7 @@ def gives_an_excluded_slot_a_rank(
     return right(replace(state, excluded=frozenset()), **keywords)
 
 
-@mistake((transitions, "slots_of"), (workers, "slots_of"), (standby, "slots_of"), seed=21)
+@mistake((transitions, "slots_of"), (orders, "slots_of"), (standby, "slots_of"), seed=21)
 def fills_excluded_slots(
     right: Callable[..., Iterator[Slot]], state: JobState, name: str
 ) -> Iterator[Slot]:
@@ -873,7 +869,7 @@ def blames_the_script_after_an_exchange(right: Callable[..., bool], *_: Any) -> 
     return False
 
 
-@mistake((workers, "_compares_ranks"), seed=96, has_machines=True)
+@mistake((orders, "_compares_ranks"), seed=96, has_machines=True)
 def blames_the_fastest_node(right: Callable[..., bool], state: JobState) -> bool:
     """After an exchange, the first error interrupts the ranks that would raise it, too."""
     return False

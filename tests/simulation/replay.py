@@ -22,10 +22,11 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from resilient.control.job import coordinator, failover
-from resilient.control.model import Plan
 from resilient.errors import ConfigError
-from resilient.report.journal import (
+from resilient.protocol.model import Plan
+from resilient.stderr import printable, say
+from resilient_run.decisions.job import coordinator, failover
+from resilient_run.report.journal import (
     GaveUp,
     InBucket,
     Journal,
@@ -34,8 +35,7 @@ from resilient.report.journal import (
     find_journal,
     read_journal,
 )
-from resilient.report.text import counted
-from resilient.stderr import printable, say
+from resilient_run.report.text import counted
 
 TEXTS = frozenset({"reason", "note"})
 """Fields with texts for people. If only these differ, the decision is the same."""

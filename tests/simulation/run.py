@@ -12,7 +12,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from resilient.control.model import Outcome
+from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
 from tests.simulation.faults.kinds import (
     InjectedFault,

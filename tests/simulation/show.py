@@ -9,9 +9,9 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from resilient.control.cluster import log as ch
-from resilient.control.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
-from resilient.control.state import Durable
+from resilient.protocol.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.state import Durable
 from tests.simulation.faults.kinds import Settings
 
 

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from resilient.control.cluster import leader, node
-from resilient.control.job import ending, next_members, transitions, waits
-from resilient.control.model import Outcome, ResumeKind, ResumePoint
+from resilient.protocol.model import Outcome, ResumeKind, ResumePoint
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.job import ending, transitions
+from resilient_run.decisions.members import next_members, waits
 from tests.simulation.faults import kinds as fl
 from tests.simulation.run import Result, run
 from tests.simulation.world.state_lineage import ROOT, StateLineage

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.control.model import Outcome
+from resilient.protocol.model import Outcome
 from tests.simulation.faults.kinds import FOR_EVER_S, MESHES, InjectedFault
 from tests.simulation.run import run
 from tests.simulation.test_cluster import describe

@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.control.cluster import log as ch
-from resilient.control.cluster import node
-from resilient.control.cluster.liveness import Liveness
-from resilient.control.job import slow_ranks
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Config, Outcome
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import Config, Outcome
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster.liveness import Liveness
+from resilient_run.decisions.faults import slow_ranks
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
 from tests.simulation.test_cluster import broken, describe

@@ -14,21 +14,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader, node
-from resilient.control.cluster import log as ch
-from resilient.control.job import (
-    failover,
-    machines,
-    placement,
-    policy,
-    recovery,
-    transitions,
-    waits,
-    workers,
-)
-from resilient.control.model import Outcome, Phase, WaitKind
-from resilient.control.state import JobState
+from resilient.protocol import events as ev
+from resilient.protocol.model import Outcome, Phase, WaitKind
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.faults import policy
+from resilient_run.decisions.job import failover, machines, orders, recovery, transitions
+from resilient_run.decisions.members import placement, waits
+from resilient_run.decisions.state import JobState
 from tests.simulation import story as stories
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
@@ -185,7 +178,7 @@ def a_node_with_an_excluded_slot_has_the_last_shards(patch: pytest.MonkeyPatch) 
 @story(Outcome.DONE)
 def a_node_joins_while_the_only_rank_changes_its_state(patch: pytest.MonkeyPatch) -> None:
     """The scale-up interrupts the rank at once."""
-    patch.setattr(transitions, "pause", workers.abort)
+    patch.setattr(transitions, "pause", orders.abort)
 
 
 @story(Outcome.DONE)

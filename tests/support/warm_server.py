@@ -59,7 +59,7 @@ def import_once() -> None:
     import torch.distributed.run  # noqa: F401
 
     import resilient_run.agent.loop
-    import resilient_run.cli  # noqa: F401
+    import resilient_run.commands.run  # noqa: F401
     from resilient_run.zygote import zygote
 
     # This process collapses the heap once. A zygote would copy most of it again for a short job.

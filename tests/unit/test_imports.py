@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import torch
 
-from resilient.control.job import policy
 from resilient.frameworks import names as framework_names
 from resilient.private_names import Feature
 from resilient.torch_private import names as torch_names
+from resilient_run.decisions.faults import policy
 from resilient_run.workers import stacks
 from tests.support import commands
 
@@ -168,7 +168,7 @@ def root_of(node: ast.AST) -> str:
 
 NO_PATCHES = {
     # These are data, and no functions.
-    *("bootstrap.py: sys.argv", "bootstrap.py: sys.*", "cli.py: sys.*"),
+    *("bootstrap.py: sys.argv", "bootstrap.py: sys.*", "run.py: sys.*"),
     *("hugepages.py: madvise.argtypes", "process_groups.py: world.group_count"),
     "data_loader.py: signal_handling._SIGCHLD_handler_set",
     "tensors.py: torch.backends.cudnn.benchmark",
@@ -248,7 +248,7 @@ def assignments_in(node: Any) -> Iterator[tuple[Any, Any]]:
 def test_every_message_is_written_where_it_cannot_raise() -> None:
     """A full disk may refuse a message, and a worker that ends by this may be the last one."""
     own_process = (
-        ROOT / "resilient" / "health" / "probes" / "subprocess_guard.py"
+        ROOT / "launcher/resilient_run/health/probes/subprocess_guard.py"
     )  # imports nothing of the package
     direct = ("print_exc(", "print_exception(", "sys.stderr.write(", "file=sys.stderr")
     for path in {*sources("resilient"), *sources("launcher")} - {own_process}:
@@ -292,10 +292,10 @@ def modules_loaded_by(statement: str) -> set[str]:
     "module",
     [
         "resilient",
-        "resilient.control.job.coordinator",
-        "resilient.report.cli",
-        "resilient.rendezvous.etcd.torchrun",
-        "resilient_run.cli",
+        "resilient_run.decisions.job.coordinator",
+        "resilient_run.commands.report",
+        "resilient_run.rendezvous.etcd.torchrun",
+        "resilient_run.commands.run",
     ],
 )
 def test_import_is_light(module: str) -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from resilient.control.cluster.job_store import JobStore
-from resilient.rendezvous import Rendezvous
-from resilient.rendezvous.local import LocalRendezvous
+from resilient_run.decisions.cluster.job_store import JobStore
+from resilient_run.rendezvous import Rendezvous
+from resilient_run.rendezvous.local import LocalRendezvous
 from resilient_run.rendezvous_options import RendezvousOptions
 
 
@@ -25,11 +25,11 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
         ConfigError: the options are wrong, or the port of the endpoint is in use on this machine.
     """
     if options.backend == "etcd3":
-        from resilient.rendezvous.etcd import options as etcd_options
+        from resilient_run.rendezvous.etcd import options as etcd_options
 
         # Call this first, because its error names missing packages.
         client = etcd_options.connect(options.etcd)
-        from resilient.rendezvous.etcd import backend
+        from resilient_run.rendezvous.etcd import backend
 
         return backend.EtcdRendezvous(
             client,
@@ -40,7 +40,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
             remember_s=options.etcd.remember_s,
         )
     if options.backend == "c10d":
-        from resilient.rendezvous.tcp import served
+        from resilient_run.rendezvous.tcp import served
 
         rendezvous = await served.open_served(
             options.host,

@@ -15,9 +15,10 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.control import events as ev
-from resilient.report.drain import SOCKET_NAME
+from resilient.protocol import events as ev
 from resilient_run.output.status import OwnSocket
+
+SOCKET_NAME = "drain.sock"
 
 REPEAT_S = 2.0
 

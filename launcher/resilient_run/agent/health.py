@@ -5,11 +5,11 @@ the job ends instead. While the job runs, the node is checked every few seconds.
 console and into the journal. If the node itself has a problem, its ranks leave the job after a
 step. If only a slot has a problem, it gets no rank until it is healthy again.
 
-A thread reads the values, and resilient/health/checks.py judges them. The training processes are
+A thread reads the values, and health/checks.py judges them. The training processes are
 not involved.
 
 Two kinds of checks have their own times. The links are read more often, and a bad one only makes
-this node fail the node test (resilient/health/link_verdicts.py). The user's long checks run only
+this node fail the node test (health/link_verdicts.py). The user's long checks run only
 while nothing else needs the GPUs: before the start, and on a standby node. Their newest results
 count in each round.
 """
@@ -24,10 +24,10 @@ from dataclasses import replace
 
 import msgspec
 
-from resilient.control import events as ev
-from resilient.control.model import Slot
-from resilient.health import custom_checks, gpu
-from resilient.health.checks import (
+from resilient.protocol import events as ev
+from resilient.protocol.model import Slot
+from resilient_run.health import custom_checks, gpu
+from resilient_run.health.checks import (
     NUM_BAD,
     Check,
     Standing,
@@ -37,10 +37,10 @@ from resilient.health.checks import (
     text_of,
     unread,
 )
-from resilient.health.host import read_host
-from resilient.health.host_verdicts import Host, judge
-from resilient.health.links import Links, read_links
-from resilient.health.threads import in_thread
+from resilient_run.health.host import read_host
+from resilient_run.health.host_verdicts import Host, judge
+from resilient_run.health.links import Links, read_links
+from resilient_run.health.threads import in_thread
 from resilient_run.options import Options
 
 _LOGGED = (Verdict.WARN, Verdict.EXCLUDE)

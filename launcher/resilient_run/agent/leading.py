@@ -15,13 +15,6 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader
-from resilient.control.cluster import log as ch
-from resilient.control.job import failover
-from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
-from resilient.control.model import Config
-from resilient.control.state import Decision, JobState
 from resilient.errors import (
     ConfigError,
     RendezvousClosed,
@@ -29,8 +22,15 @@ from resilient.errors import (
     RendezvousTimeout,
     StaleGeneration,
 )
-from resilient.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config
 from resilient_run.agent.stores import Stores
+from resilient_run.decisions.cluster import leader
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.decisions.job import failover
+from resilient_run.decisions.state import Decision, JobState
+from resilient_run.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
 OnTakeOver = Callable[[JobState, failover.FailoverInputs, float], None]

@@ -22,19 +22,18 @@ from collections import deque
 from contextlib import suppress
 from typing import Any
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader, node
-from resilient.control.cluster import log as ch
-from resilient.control.job import failover, late_workers
-from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
-from resilient.control.job.standby import readiness
-from resilient.control.model import FaultKind, Machine, Outcome, Phase, Plan, Slot, Status, WaitKind
-from resilient.control.state import Decision, JobState
 from resilient.errors import ConfigError, RendezvousError
-from resilient.rendezvous.tcp.client import ServedRendezvous
-from resilient.rendezvous.tcp.handshake import job_key
-from resilient.report.copies import setbacks
-from resilient.report.text import fault_text, place_text
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
+    FaultKind,
+    Machine,
+    Outcome,
+    Phase,
+    Plan,
+    Slot,
+    Status,
+    WaitKind,
+)
 from resilient_run import slurm
 from resilient_run.agent import backends, init_reaper
 from resilient_run.agent.drain_requests import DrainRequests
@@ -46,6 +45,12 @@ from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent.stores import Stores
 from resilient_run.checkpoints.lock import claim
 from resilient_run.checkpoints.upload import CheckpointCopies
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.decisions.job import failover, late_workers
+from resilient_run.decisions.members.standby import readiness
+from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import exit_code
 from resilient_run.network import names, peers
 from resilient_run.options import Options
@@ -53,6 +58,10 @@ from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.status import StatusServer
 from resilient_run.output.web import Web
+from resilient_run.rendezvous.tcp.client import ServedRendezvous
+from resilient_run.rendezvous.tcp.handshake import job_key
+from resilient_run.report.copies import setbacks
+from resilient_run.report.text import fault_text, place_text
 from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers import environment
 from resilient_run.workers.diagnostics import write_error_file

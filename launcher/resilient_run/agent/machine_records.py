@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from resilient.control import events as ev
-from resilient.control.model import Machine
-from resilient.health import machine_file
-from resilient.health.threads import in_thread
-from resilient.rendezvous.tcp.protocol import within
+from resilient.protocol import events as ev
+from resilient.protocol.model import Machine
+from resilient_run.health import machine_file
+from resilient_run.health.threads import in_thread
+from resilient_run.rendezvous.tcp.protocol import within
 
 TIMEOUT_S = 10.0
 

@@ -1,6 +1,6 @@
 """Carries out `RunNodeTest`, and answers in time whatever becomes of the test.
 
-The zygote forks a process for the test (resilient/devices/node_test.py), and ends it together with
+The zygote forks a process for the test (helpers/node_test.py), and ends it together with
 the agent. The process sends its result after each round. The agent answers with the newest result
 when the process has ended, or when the time is over.
 """
@@ -17,9 +17,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.model import NodeResult, Slot
-from resilient.ipc import node_test as messages
+from resilient.protocol import events as ev
+from resilient.protocol import node_test as messages
+from resilient.protocol.model import NodeResult, Slot
 from resilient_run.options import Options
 from resilient_run.workers import environment
 from resilient_run.workers.process import ZygoteChannel

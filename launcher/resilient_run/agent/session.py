@@ -19,9 +19,11 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
-from resilient.control import events as ev
-from resilient.control.cluster import node
-from resilient.control.cluster.log import (
+from resilient.errors import ConfigError, RendezvousClosed, RendezvousError
+from resilient.protocol import events as ev
+from resilient.protocol.model import Plan
+from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster.log import (
     Change,
     Closed,
     LeaderChanged,
@@ -30,9 +32,7 @@ from resilient.control.cluster.log import (
     Ordered,
     Published,
 )
-from resilient.control.model import Plan
-from resilient.errors import ConfigError, RendezvousClosed, RendezvousError
-from resilient.rendezvous import (
+from resilient_run.rendezvous import (
     DEFAULT_TIMEOUT_S,
     Compacted,
     JobDone,

@@ -1,1 +1,1 @@
-"""The part of the agent that looks after the checkpoints on disk and in object storage."""
+"""The agent's care for checkpoints on disk and in object storage. Begin to read at writer.py."""

@@ -30,10 +30,10 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient.ipc.startup import CheckpointOptions
-from resilient.ipc.wire import checkpoint_name
-from resilient.lifeline import Lifeline
+from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import one_line
+from resilient_run.lifeline import Lifeline
 from resilient_run.waits import wait_until_stuck
 
 POLL_S = 0.25

@@ -1,7 +1,7 @@
 """Keeps the writer process of this node running, and waits for it when the job has ended.
 
 The writer process writes checkpoints from the memory of the node to disk; see
-resilient/state/writer_process.py. The ranks give it work through this memory, without the agent.
+helpers/writer_process.py. The ranks give it work through this memory, without the agent.
 For checkpoints that go to another node, the agent passes authenticated connections to the process.
 """
 
@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from resilient.ipc.node_memory import NodeMemory
+from resilient.protocol.node_memory import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote.zygote import SignalGroup

@@ -17,9 +17,9 @@ from collections.abc import Iterable, Sequence
 import psutil
 
 from resilient.errors import ConfigError
-from resilient.health.link_verdicts import allows
-from resilient.health.links import is_reachable
-from resilient.ipc.endpoints import join_host_port, split_host_port
+from resilient_run.health.link_verdicts import allows
+from resilient_run.health.links import is_reachable
+from resilient_run.network.endpoints import join_host_port, split_host_port
 
 LOOPBACK = "127.0.0.1"
 MAX_FILES = 65536

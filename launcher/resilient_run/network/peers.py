@@ -4,10 +4,10 @@ When a process dies, its machine closes the connections of the process at once, 
 to its port. So if a connection ends, the agent connects again to find out why. The other agent
 counts as dead only if its port refuses the connection, or if another program answers there. A reset
 from a firewall proves nothing. Silence does not prove anything either. It is only reported, and
-resilient/control/cluster/liveness.py decides what it means.
+decisions/cluster/liveness.py decides what it means.
 
 The leader keeps a connection to every other agent. Every other agent keeps one to the leader. Each
-connection begins with the handshake of resilient/rendezvous/tcp/handshake.py, because an agent
+connection begins with the handshake of rendezvous/tcp/handshake.py, because an agent
 tells nothing about itself or the job to a program that is not part of the job.
 
 A connection for a peer checkpoint begins in the same way. Then both agents pass it to their writer
@@ -25,17 +25,17 @@ from typing import cast
 
 import msgspec
 
-from resilient.control.cluster.log import NodeArrived
-from resilient.ipc.endpoints import join_host_port, split_host_port
-from resilient.rendezvous.tcp.endpoint_probe import HungUp, WrongService
-from resilient.rendezvous.tcp.handshake import (
+from resilient_run.decisions.cluster.log import NodeArrived
+from resilient_run.network.addresses import allow_many_files, listen
+from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.rendezvous.tcp.endpoint_probe import HungUp, WrongService
+from resilient_run.rendezvous.tcp.handshake import (
     ConnectionLimiter,
     OtherJob,
     accept_from_job,
     connect_to_job,
 )
-from resilient.rendezvous.tcp.protocol import within
-from resilient_run.network.addresses import allow_many_files, listen
+from resilient_run.rendezvous.tcp.protocol import within
 
 PING_S = 1.0
 """Seconds between two pings, and the time for an answer, unless the lease is long."""

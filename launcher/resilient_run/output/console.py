@@ -15,12 +15,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TextIO
 
-from resilient.control import events as ev
-from resilient.control.job.coordinator import UNVERIFIED
-from resilient.control.job.machines import NODE_EXCLUDED, RENEWED
-from resilient.control.job.policy import CONFIG_ERROR, explain, root_cause
-from resilient.control.job.resume_point import lost_text
-from resilient.control.model import (
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     ErrorInfo,
     FaultKind,
     Outcome,
@@ -30,15 +27,24 @@ from resilient.control.model import (
     WaitKind,
     Worker,
 )
-from resilient.control.ranks import describe, from_ranks, from_spans, iterate
-from resilient.control.state import Decision, JobState
-from resilient.errors import ConfigError
-from resilient.report.journal import Record, read_journal
-from resilient.report.summary import Recovery, Summarizer, summarize
-from resilient.report.text import duration, error_message, fault_text, skipped_text, summary_text
+from resilient.protocol.ranks import describe, from_ranks, from_spans, iterate
+from resilient.protocol.resume_point import lost_text
 from resilient.stderr import one_line, printable
+from resilient_run.decisions.faults.policy import CONFIG_ERROR, explain, root_cause
+from resilient_run.decisions.job.coordinator import UNVERIFIED
+from resilient_run.decisions.job.machines import NODE_EXCLUDED, RENEWED
+from resilient_run.decisions.state import Decision, JobState
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
+from resilient_run.report.journal import Record, read_journal
+from resilient_run.report.summary import Recovery, Summarizer, summarize
+from resilient_run.report.text import (
+    duration,
+    error_message,
+    fault_text,
+    skipped_text,
+    summary_text,
+)
 
 PROGRAM = "resilient-run"
 _SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED, RENEWED)  # too many lines

@@ -18,12 +18,20 @@ from collections.abc import Callable
 
 import msgspec
 
-from resilient.control.events import Event
-from resilient.control.job.failover import FailoverInputs
-from resilient.control.model import Config, Outcome
-from resilient.control.state import Decision, JobState
-from resilient.rendezvous.codec import serialize
-from resilient.report.journal import FILE_NAME, VERSION, GaveUp, Header, InBucket, Record, TookOver
+from resilient.protocol.events import Event
+from resilient.protocol.model import Config, Outcome
+from resilient_run.decisions.job.failover import FailoverInputs
+from resilient_run.decisions.state import Decision, JobState
+from resilient_run.rendezvous.codec import serialize
+from resilient_run.report.journal import (
+    FILE_NAME,
+    VERSION,
+    GaveUp,
+    Header,
+    InBucket,
+    Record,
+    TookOver,
+)
 
 MAX_UNWRITTEN_BYTES = 16 << 20
 

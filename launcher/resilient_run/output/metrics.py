@@ -10,8 +10,8 @@ from typing import Any
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from resilient.control.model import FaultKind
-from resilient.report.summary import Summary
+from resilient.protocol.model import FaultKind
+from resilient_run.report.summary import Summary
 from resilient_run.workers.pool import RANK_STATES
 
 

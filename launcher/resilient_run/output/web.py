@@ -20,13 +20,13 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient.ipc.endpoints import join_host_port, split_host_port
-from resilient.rendezvous.tcp.dns import as_address
-from resilient.rendezvous.tcp.handshake import lengthen_queue
-from resilient.report.live import Follower, page, page_data
-from resilient.report.summary import Summary
+from resilient_run.network.endpoints import join_host_port, split_host_port
 from resilient_run.options import Options
 from resilient_run.output.console import StepTimer
+from resilient_run.rendezvous.tcp.dns import as_address
+from resilient_run.rendezvous.tcp.handshake import lengthen_queue
+from resilient_run.report.live import Follower, page, page_data
+from resilient_run.report.summary import Summary
 
 READ_EVERY_S = 1.0
 LINGER_S = 1.5  # a page asks once a second

@@ -10,9 +10,9 @@ import os
 import time
 from typing import Any
 
-from resilient.control.model import ErrorInfo, Fault
-from resilient.report.text import fault_text
+from resilient.protocol.model import ErrorInfo, Fault
 from resilient.stderr import write
+from resilient_run.report.text import fault_text
 
 STOPPED, TRACED = "T", "t"
 _STATES = {

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from resilient.control.model import Member, Plan, Slot
-from resilient.ipc import startup
-from resilient.report import metrics
+from resilient.protocol import startup
+from resilient.protocol.model import Member, Plan, Slot
 from resilient_run.network import addresses
 from resilient_run.options import Options
+from resilient_run.report import metrics
 
 OF_A_RANK = (
     "RANK",

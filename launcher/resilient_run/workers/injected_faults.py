@@ -16,9 +16,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
-from resilient.control.model import Member, NodeResult
-from resilient.ipc import injections
-from resilient.ipc.page import Page
+from resilient.protocol import injections
+from resilient.protocol.model import Member, NodeResult
+from resilient.protocol.page import Page
 
 
 def _bits(word: int) -> list[int]:

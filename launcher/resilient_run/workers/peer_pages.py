@@ -1,4 +1,4 @@
-"""Holds the small state of the ranks of the previous node; see resilient/ipc/peer_page.py.
+"""Holds the small state of the ranks of the previous node; see resilient/protocol/peer_page.py.
 
 A peer page belongs to a rank, and not to a process. So it keeps the records for the memory
 checkpoints when the rank moves, and it stays when the node of the rank is lost.
@@ -11,8 +11,8 @@ import os
 import socket
 from collections.abc import Iterator
 
-from resilient.ipc.page import Page
-from resilient.ipc.peer_page import RecordReceiver
+from resilient.protocol.page import Page
+from resilient.protocol.peer_page import RecordReceiver
 
 MAX_FORMER = 32
 """The number of pages that are kept for ranks which do not send any more."""

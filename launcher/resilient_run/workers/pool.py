@@ -25,21 +25,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import node
-from resilient.control.cluster.hang_detector import Detector, LongWork
-from resilient.control.job import hangs
-from resilient.control.job.placement import is_chosen, show
-from resilient.control.job.slow_ranks import WorkSummary
-from resilient.control.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
-from resilient.control.ranks import describe, from_ranks
 from resilient.errors import ConfigError
 from resilient.host_memory import num_oom_kills
 from resilient.imports import IMPORTED_AHEAD
-from resilient.ipc import wire
-from resilient.ipc.node_memory import NodeMemory
-from resilient.ipc.page import Activity, Reading
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
+from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.page import Reading
+from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.checkpoints.writer import WriterProcess
+from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster.hang_detector import Detector, LongWork
+from resilient_run.decisions.faults import hangs
+from resilient_run.decisions.faults.slow_ranks import WorkSummary
+from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.exit_codes import exit_code
 from resilient_run.network.peers import Connection
 from resilient_run.options import Options

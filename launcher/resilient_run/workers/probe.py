@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from resilient.control.activity import Activity
-from resilient.control.cluster.hang_detector import Pulse
-from resilient.control.events import WorkersHung
-from resilient.control.job.slow_ranks import WorkTimes
-from resilient.control.model import Worker
+from resilient.protocol.activity import Activity
+from resilient.protocol.events import WorkersHung
+from resilient.protocol.model import Worker
+from resilient_run.decisions.cluster.hang_detector import Pulse
+from resilient_run.decisions.faults.slow_ranks import WorkTimes
 from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 

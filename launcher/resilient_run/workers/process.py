@@ -19,9 +19,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from resilient.control.model import Slot, Worker
-from resilient.ipc import wire
-from resilient.ipc.page import Page
+from resilient.protocol import wire
+from resilient.protocol.model import Slot, Worker
+from resilient.protocol.page import Page
 from resilient.stderr import write
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.zygote import zygote as zg

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from resilient.control.model import Plan, Worker
-from resilient.ipc.page import Page
+from resilient.protocol.model import Plan, Worker
+from resilient.protocol.page import Page
 
 NUM_KEPT = 3
 """The number of pages that are kept for each rank."""

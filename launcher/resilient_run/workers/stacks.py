@@ -21,8 +21,8 @@ import torch
 from msgspec.structs import replace
 
 from resilient import imports
-from resilient.control.model import Plan, RankStack
-from resilient.ipc import wire
+from resilient.protocol import wire
+from resilient.protocol.model import Plan, RankStack
 from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 from resilient_run.zygote.bootstrap import STACKS_SIGNAL
@@ -38,9 +38,9 @@ _WAITS = (
     os.path.join(TORCH_DIRECTORY, "nn", "parallel") + os.sep,
     os.path.join(OWN_DIRECTORY, "devices/groups.py"),
     os.path.join(OWN_DIRECTORY, "devices/nccl.py"),
-    os.path.join(OWN_DIRECTORY, "training/votes.py"),
-    os.path.join(OWN_DIRECTORY, "worker/agent_client.py"),
-    os.path.join(OWN_DIRECTORY, "state/transfer.py"),
+    os.path.join(OWN_DIRECTORY, "loop/votes.py"),
+    os.path.join(OWN_DIRECTORY, "process/agent_client.py"),
+    os.path.join(OWN_DIRECTORY, "state/moving/transfer.py"),
     os.path.join(OWN_DIRECTORY, "torch_private/gloo.py"),
     os.path.join(OWN_DIRECTORY, "torch_private/waits.py"),
 )
@@ -49,7 +49,7 @@ _WAITS = (
 _DATA_DIRECTORY = os.path.join(TORCH_DIRECTORY, "utils", "data") + os.sep
 _DATA_LOADER = "the data loader"
 _LAUNCHER_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
-_NEXT_ORDER = "next_order"  # of worker/agent_client.py: the train function has returned
+_NEXT_ORDER = "next_order"  # of process/agent_client.py: the train function has returned
 _WRAPPERS = ("wrapper", "inner", "decorate_context", "<lambda>")
 
 

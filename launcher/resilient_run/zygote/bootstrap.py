@@ -34,10 +34,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
-from resilient.ipc import startup, wire
-from resilient.ipc.page import Page
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
+from resilient.protocol import startup, wire
+from resilient.protocol.page import Page
 from resilient.stderr import write
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
@@ -99,10 +99,10 @@ def run_spawned() -> None:
 
 def _watch_preamble(handover: startup.Handover) -> None:
     """Give the script its rank, if it reads it before the train function."""
-    from resilient.worker import preamble, unseeded
+    from resilient.process import preamble, unseeded
 
     def wait() -> None:
-        from resilient.worker.train import wait_for_rank
+        from resilient.process.train import wait_for_rank
 
         wait_for_rank()
 

@@ -52,15 +52,15 @@ import psutil
 
 from resilient.errors import ConfigError
 from resilient.imports import import_all
-from resilient.ipc.startup import Handover, as_variable
-from resilient.lifeline import Lifeline
+from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
+from resilient_run.lifeline import Lifeline
 from resilient_run.zygote import scratch, store_process
 from resilient_run.zygote.hugepages import collapse_heap
 
-DEFAULT_PRELOAD = ("torch", "torch.distributed", "torch._dynamo", "resilient.worker.train")
-WRITER_MODULE = "resilient.state.writer_process"
-NODE_TEST_MODULE = "resilient.devices.node_test"
+DEFAULT_PRELOAD = ("torch", "torch.distributed", "torch._dynamo", "resilient.process.train")
+WRITER_MODULE = "resilient_run.helpers.writer_process"
+NODE_TEST_MODULE = "resilient_run.helpers.node_test"
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
 _SPAWN_CODE = (

@@ -12,17 +12,17 @@ from typing import Any
 import psutil
 import pytest
 
-from resilient import cli
 from resilient.errors import ConfigError
-from resilient.health import custom_checks
-from resilient.health.checks import Check, Verdict
+from resilient_run.commands import tools as tools_command
+from resilient_run.health import custom_checks
+from resilient_run.health.checks import Check, Verdict
 from tests.support import commands
 from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
 import os, sys, time
-from resilient.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, Verdict
 
 def fit(): return None
 def yes(): return True
@@ -120,7 +120,7 @@ def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypat
 def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
     """As process 1 of a container does with all of them; here the kernel, at once."""
     ask = (
-        "import signal, sys; from resilient.health import custom_checks\n"
+        "import signal, sys; from resilient_run.health import custom_checks\n"
         "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
         f"print(custom_checks.start(sys.argv[1], {ENDLESS_S}).result()[0].verdict.value)"
     )
@@ -140,7 +140,7 @@ def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
 def test_nothing_of_a_check_outlives_who_asks(request, tmp_path: Path, signum) -> None:
     """Before SIGKILL, the process that guards the check is stopped."""
     text = "trap '' TERM; sleep 77 & echo $! > child; echo $$ > new; mv new pid; exec sleep 77\n"
-    command = [sys.executable, "-m", "resilient.cli", "doctor"]
+    command = [sys.executable, "-m", "resilient_run.commands.tools", "doctor"]
     with subprocess.Popen([*command, "--health-check", script(tmp_path, text)]) as doctor:
         wait_until((tmp_path / "pid").exists, "the check has begun", timeout_s=20)
         if signum is signal.SIGKILL:
@@ -179,7 +179,7 @@ exit 1
 
 ASK = f"""
 import resource, sys
-from resilient.health import custom_checks
+from resilient_run.health import custom_checks
 custom_checks.start("./quiet.sh", {ENDLESS_S}).result()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 checks = custom_checks.start("./chatty.sh", {ENDLESS_S}).result()
@@ -217,18 +217,18 @@ def test_what_can_be_no_check_is_refused(what: str) -> None:
 
 
 def test_doctor_says_what_is_wrong_and_what_to_do(tmp_path, capsys) -> None:
-    assert cli.main(["doctor", "--checkpoint-dir", str(tmp_path)]) == 0
+    assert tools_command.main(["doctor", "--checkpoint-dir", str(tmp_path)]) == 0
     told = capsys.readouterr().out
     assert "host.memory" in told and "this node may train" in told
     what = script(tmp_path, "echo 99 degrees; echo open a window; exit 2\n")
-    assert cli.main(["doctor", "--health-check", what]) == 1
+    assert tools_command.main(["doctor", "--health-check", what]) == 1
     told = capsys.readouterr().out
     assert "open a window" in told and "this node should not train" in told
 
 
 def test_doctor_for_other_tools(tmp_path, capsys) -> None:
     what = script(tmp_path, "exit 1\n")
-    assert cli.main(["doctor", "--json", "--health-check", what]) == 0
+    assert tools_command.main(["doctor", "--json", "--health-check", what]) == 0
     told = json.loads(capsys.readouterr().out)
     assert {"name", "reading", "verdict", "reason", "slot"} == set(told[0])
     (mine,) = [check for check in told if check["name"] == "own.check.sh"]
@@ -236,13 +236,13 @@ def test_doctor_for_other_tools(tmp_path, capsys) -> None:
 
 
 def test_doctor_refuses_what_is_no_check(capsys) -> None:
-    assert cli.main(["doctor", "--health-check", "nonsense"]) == 2
+    assert tools_command.main(["doctor", "--health-check", "nonsense"]) == 2
     assert "must be module:function" in capsys.readouterr().err
 
 
 def test_doctor_finds_a_directory_that_cannot_be_written(tmp_path, capsys) -> None:
     (tmp_path / "file").write_text("in the way")
-    assert cli.main(["doctor", "--checkpoint-dir", str(tmp_path / "file" / "x")]) == 1
+    assert tools_command.main(["doctor", "--checkpoint-dir", str(tmp_path / "file" / "x")]) == 1
     assert "another --checkpoint-dir" in " ".join(capsys.readouterr().out.split())
     assert (tmp_path / "file").read_text() == "in the way"
 
@@ -276,6 +276,8 @@ def test_the_recipe_for_a_long_check(
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("LEAST_GB_S", str(least))
     recipe = Path(__file__).parents[3] / "examples" / "long_check.sh"
-    assert cli.main(["doctor", "--json", f"--long-check={recipe}"]) == (verdict == "exclude")
+    assert tools_command.main(["doctor", "--json", f"--long-check={recipe}"]) == (
+        verdict == "exclude"
+    )
     check = json.loads(capsys.readouterr().out)[-1]
     assert check["verdict"] == verdict and reading in check["reading"], check

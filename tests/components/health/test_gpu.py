@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from resilient import cli
-from resilient.health import gpu
-from resilient.health.checks import Check, Verdict
-from resilient.health.gpu import ProbeStatus
+from resilient_run.commands import tools
+from resilient_run.health import gpu
+from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.gpu import ProbeStatus
 from resilient_run.workers.diagnostics import process_state
 from tests.components.health.conftest import H100, PLAIN
 from tests.support import commands
@@ -184,7 +184,7 @@ def test_the_process_that_asks_is_killed(nvml, gpus) -> None:
 def test_the_process_that_asks_does_not_outlive_a_killed_agent(nvml) -> None:
     """It is stopped, so it cannot see the end of its input, as in a driver that hangs."""
     program = (
-        "import os, signal, sys; from resilient.health.gpu import Gpus\n"
+        "import os, signal, sys; from resilient_run.health.gpu import Gpus\n"
         "sys.path.insert(0, sys.argv[1]); gpus = Gpus(); gpus.ask(); pid = gpus._process.pid\n"
         "os.kill(pid, signal.SIGSTOP); os.waitpid(pid, os.WUNTRACED)\n"
         "print(pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"
@@ -202,13 +202,13 @@ def test_no_driver_is_no_fault(nvml, gpus, capsys) -> None:
     (check,) = gpus.checks()
     assert (check.name, check.verdict) == ("gpu.driver", Verdict.UNKNOWN)
     assert "NVML Shared Library Not Found" in check.reading
-    assert cli.main(["doctor"]) == 0
+    assert tools.main(["doctor"]) == 0
     assert "no GPU checks" in capsys.readouterr().out
 
 
 def test_the_doctor_says_what_to_do(nvml, capsys) -> None:
     nvml({**H100, "remapped": [0, 0, 1, 1]})
-    assert cli.main(["doctor"]) == 1
+    assert tools.main(["doctor"]) == 1
     told = " ".join(capsys.readouterr().out.split())
     assert "gpu.row_remap[0]" in told and "replace the device" in told
 
@@ -276,6 +276,6 @@ def test_a_driver_whose_devices_nobody_can_read(nvml, gpus, tmp_path, monkeypatc
     assert bad(gpus.checks()) == [("gpu.driver", "warn", None)]
     monkeypatch.setattr(gpu.importlib.util, "find_spec", lambda name: None)
     monkeypatch.setenv("COLUMNS", "500")  # no line of the table is broken
-    assert cli.main(["doctor"]) == 0
+    assert tools.main(["doctor"]) == 0
     told = " ".join(capsys.readouterr().out.split())
     assert "pynvml is missing" in told and "this node may train" in told

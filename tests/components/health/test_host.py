@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from resilient import host_memory
-from resilient.health import host as reader
-from resilient.health.checks import is_fit
-from resilient.health.host import read_host
-from resilient.health.host_verdicts import Host, judge
 from resilient.host_memory import memory_cgroups
+from resilient_run.health import host as reader
+from resilient_run.health.checks import is_fit
+from resilient_run.health.host import read_host
+from resilient_run.health.host_verdicts import Host, judge
 from tests.support.waiting import wait_until
 
 

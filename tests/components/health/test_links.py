@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from resilient import cli
-from resilient.health import links
-from resilient.health.link_verdicts import FLAP_S, LinkReading, retry_s, used_links
-from resilient.health.links import Links, read_links
+from resilient_run.commands import tools
+from resilient_run.health import links
+from resilient_run.health.link_verdicts import FLAP_S, LinkReading, retry_s, used_links
+from resilient_run.health.links import Links, read_links
 
 ACTIVE, DOWN, INIT = "4: ACTIVE\n", "1: DOWN\n", "2: INIT\n"
 PORTS = {"mlx5_0:1": ACTIVE, "mlx5_0:2": DOWN, "mlx5_1:1": ACTIVE, "mlx5_10:1": ACTIVE}
@@ -119,6 +119,6 @@ def test_a_port_that_disappears_is_down(set_ports, tmp_path) -> None:
 
 def test_the_doctor_names_a_port_that_is_asked_for(set_ports, monkeypatch, capsys) -> None:
     monkeypatch.setenv("NCCL_IB_HCA", "mlx5_2")
-    assert cli.main(["doctor", "--json"]) == 1
+    assert tools.main(["doctor", "--json"]) == 1
     (bad,) = [its for its in json.loads(capsys.readouterr().out) if its["verdict"] == "exclude"]
     assert (bad["name"], bad["reading"]) == ("link.mlx5_2:1", "down since the start")

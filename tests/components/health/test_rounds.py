@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from resilient.control.events import HealthCheckFailed, HealthRestored
-from resilient.health.host_verdicts import Host
+from resilient.protocol.events import HealthCheckFailed, HealthRestored
 from resilient_run.agent import health as rounds
 from resilient_run.agent.health import Health
+from resilient_run.health.host_verdicts import Host
 from resilient_run.options import Options
 from tests.components.health.conftest import H100, PLAIN
 from tests.support.waiting import wait_until

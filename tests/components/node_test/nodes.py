@@ -14,12 +14,12 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from resilient.control.events import RunNodeTest
-from resilient.control.job.node_test import rounds
-from resilient.control.model import NodeResult
-from resilient.devices import node_test, workloads
-from resilient.ipc import node_test as messages
+from resilient.protocol import node_test as messages
+from resilient.protocol.events import RunNodeTest
+from resilient.protocol.model import NodeResult
 from resilient.resolver import without_name_servers
+from resilient_run.decisions.faults.node_test import rounds
+from resilient_run.helpers import node_test, workloads
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.support.warm import WarmServer
 

@@ -12,10 +12,10 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.model import Slot
-from resilient_run import cli
+from resilient.protocol import events as ev
+from resilient.protocol.model import Slot
 from resilient_run.agent.node_test import NodeTests
+from resilient_run.commands import run
 from resilient_run.network.addresses import interface_of_nccl
 from resilient_run.options import Options
 from resilient_run.workers import environment
@@ -41,7 +41,7 @@ def test_the_life_of_a_test_in_its_agent(warm: WarmServer, tmp_path: Path, metho
 
 
 def run_agent(method: str) -> None:
-    options = cli.parse(["--nproc-per-node=3", f"--start-method={method}", "--log-dir=.", __file__])
+    options = run.parse(["--nproc-per-node=3", f"--start-method={method}", "--log-dir=.", __file__])
     started = zygote.start(options.launch)
     assert isinstance(started, tuple)
     asyncio.run(_order_tests(options, ZygoteChannel(*started)))
@@ -120,7 +120,7 @@ def test_a_tester_uses_the_interface_of_the_training(
     without_device: str,
 ) -> None:
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
-    options = cli.parse([f"--log-dir={tmp_path}", __file__])
+    options = run.parse([f"--log-dir={tmp_path}", __file__])
     with_slot = environment.of_tester(options, Slot(options.node, 0), given)
     alone = environment.of_tester(options, None, given)
     assert with_slot["GLOO_SOCKET_IFNAME"] == of_rank

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from resilient import cli
-from resilient.control.model import LinkResult, NodeResult
-from resilient_run import doctor
-from resilient_run.doctor import NodeAnswer, verdicts
+from resilient.protocol.model import LinkResult, NodeResult
+from resilient_run.commands import doctor_nodes, tools
+from resilient_run.commands.doctor_nodes import NodeAnswer, verdicts
 
 
 def rows(
@@ -47,9 +46,9 @@ def test_only_a_node_that_was_tested_completely_is_ok() -> None:
 def test_the_command_passes_its_options_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.execv", lambda path, command: sys.exit(command))
     with pytest.raises(SystemExit) as executed:
-        cli.main(["doctor", "--json", "--checkpoint-dir=d", "--node-test", "--nnodes", "3"])
+        tools.main(["doctor", "--json", "--checkpoint-dir=d", "--node-test", "--nnodes", "3"])
     options = ["--checkpoint-dir=d", "--json", "--nnodes", "3"]
-    assert executed.value.code == [sys.executable, "-m", doctor.__name__, *options]
+    assert executed.value.code == [sys.executable, "-m", doctor_nodes.__name__, *options]
 
 
 @pytest.mark.parametrize(
@@ -58,6 +57,6 @@ def test_the_command_passes_its_options_on(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_mistake_gets_one_line(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, arguments: list[str], advice: str
 ) -> None:
-    assert doctor.main([f"--log-dir={tmp_path}", *arguments]) == 2
+    assert doctor_nodes.main([f"--log-dir={tmp_path}", *arguments]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert advice in line

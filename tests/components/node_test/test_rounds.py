@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from resilient.control.job.node_test import NodeFindings, judge
-from resilient.control.model import NodeResult
-from resilient.devices.node_test import CRASHED, _Finding, _wait_for_stage
+from resilient.protocol.model import NodeResult
+from resilient_run.decisions.faults.node_test import NodeFindings, judge
+from resilient_run.helpers.node_test import CRASHED, _Finding, _wait_for_stage
 from tests.components.node_test.nodes import open_store, run_test
 from tests.support.warm import WarmServer
 

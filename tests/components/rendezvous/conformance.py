@@ -24,10 +24,9 @@ from typing import Any, Protocol
 
 import pytest
 
-from resilient import rendezvous as rdzv
-from resilient.control import events as ev
-from resilient.control.job import coordinator, failover
-from resilient.control.model import (
+from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     Config,
     ErrorInfo,
     Member,
@@ -41,7 +40,8 @@ from resilient.control.model import (
     WorkerReport,
     runs_of,
 )
-from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
+from resilient_run import rendezvous as rdzv
+from resilient_run.decisions.job import coordinator, failover
 from tests.support.seeds import SEED
 from tests.support.waiting import ENDLESS_S, wait_for
 

@@ -9,10 +9,10 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
-from resilient import rendezvous as rdzv
 from resilient.errors import RendezvousTimeout
-from resilient.rendezvous.etcd import client as etcd_client
-from resilient.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run import rendezvous as rdzv
+from resilient_run.rendezvous.etcd import client as etcd_client
+from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous.etcd_admin import EtcdAdmin
 from tests.support.waiting import ENDLESS_S
 

@@ -15,13 +15,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from resilient.control import events as ev
-from resilient.control.cluster import log as ch
-from resilient.control.cluster.job_store import JobStore
-from resilient.control.job import failover
-from resilient.control.job.coordinator import initial
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
     Config,
     Member,
     Move,
@@ -33,10 +29,14 @@ from resilient.control.model import (
     Worker,
     runs_of,
 )
-from resilient.control.ranks import MAX_RANKS, from_ranks, spans
-from resilient.control.state import Durable
-from resilient.ipc.wire import WireError
-from resilient.rendezvous import codec
+from resilient.protocol.ranks import MAX_RANKS, from_ranks, spans
+from resilient.protocol.wire import WireError
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster.job_store import JobStore
+from resilient_run.decisions.job import failover
+from resilient_run.decisions.job.coordinator import initial
+from resilient_run.decisions.state import Durable
+from resilient_run.rendezvous import codec
 from tests.simulation.run import run
 
 """Without the bounds on wall time that hypothesis has: a busy machine exceeds them."""

@@ -13,15 +13,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from resilient import rendezvous as rdzv
-from resilient.control import events as ev
-from resilient.control.model import Worker
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout
-from resilient.rendezvous import codec
-from resilient.rendezvous.etcd import backend
-from resilient.rendezvous.etcd import client as etcd_client
-from resilient.rendezvous.etcd import job as etcd_job
-from resilient.rendezvous.etcd.backend import EtcdRendezvous
+from resilient.protocol import events as ev
+from resilient.protocol.model import Worker
+from resilient_run import rendezvous as rdzv
+from resilient_run.rendezvous import codec
+from resilient_run.rendezvous.etcd import backend
+from resilient_run.rendezvous.etcd import client as etcd_client
+from resilient_run.rendezvous.etcd import job as etcd_job
+from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.conformance import (
     READY,

@@ -17,9 +17,9 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.rendezvous.etcd import client as ec
-from resilient.rendezvous.etcd import stream
-from resilient.rendezvous.etcd.options import TlsFiles
+from resilient_run.rendezvous.etcd import client as ec
+from resilient_run.rendezvous.etcd import stream
+from resilient_run.rendezvous.etcd.options import TlsFiles
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.certificates import Authority
 from tests.components.rendezvous.etcd_admin import EtcdAdmin

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from resilient import rendezvous as rdzv
 from resilient.errors import RendezvousTimeout
-from resilient.rendezvous.etcd import backend
-from resilient.rendezvous.etcd import client as etcd_client
-from resilient.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run import rendezvous as rdzv
+from resilient_run.rendezvous.etcd import backend
+from resilient_run.rendezvous.etcd import client as etcd_client
+from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous import etcd_server
 from tests.components.rendezvous.conformance import (
     READY,

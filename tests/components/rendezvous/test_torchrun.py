@@ -24,9 +24,9 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 
-from resilient.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
-from resilient.rendezvous.etcd.torchrun import EtcdBackend, create_handler
 from resilient.torch_private.torchrun_handler import NodeDesc, RendezvousState
+from resilient_run.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
+from resilient_run.rendezvous.etcd.torchrun import EtcdBackend, create_handler
 from tests.components.rendezvous import etcd_server
 
 KEY = "/resilient/torchrun/x"

@@ -15,16 +15,17 @@ import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import ConfigError, Interrupted
-from resilient.ipc.page import Page
-from resilient.state import checkpoint_reader, checkpoint_writer, transfer
-from resilient.state import reshard_plan as core_reshard
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.page import Page
+from resilient.state.moving import reshard_plan as core_reshard
+from resilient.state.moving import transfer
+from resilient.state.moving.restore import Restoration
+from resilient.state.moving.routes import Route
+from resilient.state.moving.transfer import Link, copy_parts
+from resilient.state.places import checkpoint_reader, checkpoint_writer
 from resilient.state.protect import Protected
-from resilient.state.restore import Restoration
-from resilient.state.routes import Route
 from resilient.state.snapshot import StateSnapshot
-from resilient.state.transfer import Link, copy_parts
 from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
 from tests.support.waiting import ENDLESS_S, wait_at_gate

@@ -27,18 +27,18 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
-from resilient import cli
-from resilient.control.events import Persist
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
-from resilient.ipc.node_memory import NodeMemory
-from resilient.ipc.wire import SELF
-from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DiskRequest, step_dir
+from resilient.protocol.events import Persist
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.wire import SELF
 from resilient.state.parts import Placement, placement_of
+from resilient.state.places import checkpoint_reader, checkpoint_writer
+from resilient.state.places.checkpoint_files import DiskRequest, step_dir
 from resilient.state.protect import Protected
 from resilient.state.snapshot import SECTIONS, StateSnapshot
 from resilient.stderr import say
+from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
 from tests.components.state.writing import scan, writer_of
 from tests.support.seeds import SEED
@@ -365,10 +365,13 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
-    "resilient/data/workers.py": 1,  # batches, which this process's own data workers have pickled
-    "resilient/launching/__main__.py": 1,  # what the caller has written to its private directory
-    "resilient/launching/local.py": 2,  # what the ranks of this node have written to that directory
-    "resilient/rendezvous/etcd/torchrun.py": 1,  # what torch has pickled in the same process
+    "resilient/data/processes.py": 1,  # batches, which this process's own data workers have pickled
+    # It loads what the caller has written to its private directory.
+    "launcher/resilient_run/commands/launch/__main__.py": 1,
+    # It loads what the ranks of this node have written to that directory.
+    "launcher/resilient_run/commands/launch/local.py": 2,
+    # It loads what torch has pickled in the same process.
+    "launcher/resilient_run/rendezvous/etcd/torchrun.py": 1,
 }
 """The number of places in each file that may unpickle. A further one fails the test."""
 
@@ -740,7 +743,7 @@ def test_what_was_left_for_steps_that_are_done_anew_is_forgotten(tmp_path):
 
 def listed(capsys, *arguments):
     """Return the exit code of the command, and its output."""
-    return cli.main(["checkpoints", *map(str, arguments)]), capsys.readouterr().out
+    return tools.main(["checkpoints", *map(str, arguments)]), capsys.readouterr().out
 
 
 def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
@@ -782,7 +785,7 @@ def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
         (tmp_path, "has no checkpoint: give the --checkpoint-dir of a job"),
         (tmp_path / "nowhere", "No such file or directory"),
     ]:
-        assert cli.main(["checkpoints", str(directory)]) == 2
+        assert tools.main(["checkpoints", str(directory)]) == 2
         printed = capsys.readouterr()
         assert message in printed.err and printed.err.count("\n") == 1 and printed.out == ""
 

@@ -12,10 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from resilient import State, cli
-from resilient.control.model import ResumeKind, ResumePoint
-from resilient.state.nested import with_nested
+from resilient import State
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.objects.nested import with_nested
 from resilient.state.protect import Protected
+from resilient_run.commands import tools
 from tests.jobs.recovery.harness import flatten
 
 
@@ -54,7 +55,7 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
 
 
 def export(*arguments: object) -> int:
-    return cli.main(["export", *map(str, arguments)])
+    return tools.main(["export", *map(str, arguments)])
 
 
 def assert_same(found: dict[str, Tensor], expected: dict[str, Tensor]) -> None:

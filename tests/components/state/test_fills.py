@@ -16,8 +16,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from resilient.state import fills
-from resilient.state.fills import Fills, Record, pending_writes, take_over
+from resilient.state.objects import fills
+from resilient.state.objects.fills import Fills, Record, pending_writes, take_over
 
 WIDTH = 32
 

@@ -12,12 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from resilient.control.model import StateCopy
-from resilient.ipc.node_memory import NodeMemory
-from resilient.state import memory_checkpoint, peer_checkpoint
-from resilient.state.checkpoint_files import DiskRequest
-from resilient.state.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory import NodeMemory
+from resilient.state.places import memory_checkpoint
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.snapshot import StateSnapshot
+from resilient_run.helpers import peer_checkpoint
 from tests.support.waiting import wait_until
 
 ALONE = (0, [(0, 0)])

@@ -12,9 +12,9 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.control.model import ResumeKind, ResumePoint
-from resilient.ipc.node_memory import NodeMemory
-from resilient.state.memory_checkpoint import MemoryCheckpoints
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.node_memory import NodeMemory
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import FIRST_STEPS, Protected
 from tests.support.forms import slow
 

@@ -25,21 +25,21 @@ from torch.optim.lr_scheduler import (
 )
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from resilient.control.events import Persist
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.ipc.node_memory import NodeMemory
-from resilient.ipc.page import Page
-from resilient.ipc.wire import SELF
-from resilient.state import checkpoint_reader, memory_checkpoint
-from resilient.state.checkpoint_files import DiskRequest
+from resilient.protocol.events import Persist
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.page import Page
+from resilient.protocol.wire import SELF
 from resilient.state.committed import KnownWrites
 from resilient.state.encoding import decode, encode
-from resilient.state.memory_checkpoint import MemoryCheckpoints
-from resilient.state.nested import with_nested
-from resilient.state.objects import State
+from resilient.state.objects.nested import with_nested
+from resilient.state.objects.plain import State
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.places import checkpoint_reader, memory_checkpoint
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
-from resilient.state.registry import ProtectedObjects
 from tests.components.state.passes import Passes
 from tests.components.worker.sources import StatefulItems, make_source
 from tests.support.forms import slow

@@ -22,12 +22,12 @@ from torch import nn
 
 import resilient
 from resilient.errors import ConfigError
-from resilient.ipc.page import Page
-from resilient.ipc.peer_page import RecordSender
-from resilient.state import rank_state
-from resilient.state.rank_state import RankState
+from resilient.protocol.page import Page
+from resilient.protocol.peer_page import RecordSender
+from resilient.state.objects.values import _KIND, Converter
+from resilient.state.small import rank_state
+from resilient.state.small.rank_state import RankState
 from resilient.state.snapshot import RANK, StateSnapshot
-from resilient.state.values import _KIND, Converter
 from tests.components.worker.ranks import run_ranks
 from tests.support.waiting import wait_until
 

@@ -27,12 +27,12 @@ from torch.distributed.tensor.parallel import (
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.state import reshard
-from resilient.state import sharding as chunk_tables
 from resilient.state.gather import gather
-from resilient.state.sharding import exchange, layouts_of, make_states
+from resilient.state.moving import reshard
+from resilient.state.moving import sharding as chunk_tables
+from resilient.state.moving.sharding import exchange, layouts_of, make_states
+from resilient.state.moving.transfer import Link
 from resilient.state.snapshot import local_of
-from resilient.state.transfer import Link
 from tests.components.worker.ranks import run_ranks
 from tests.support.waiting import ENDLESS_S
 

@@ -10,7 +10,7 @@ import torch
 
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import encode
-from resilient.state.rng import Generators, RandomState, seed_all
+from resilient.state.small.rng import Generators, RandomState, seed_all
 from tests.components.worker.harness import run_alone
 from tests.support.seeds import SEED
 
@@ -108,7 +108,8 @@ def test_in_another_process(warm, tmp_path):
     (tmp_path / "rng").write_bytes(encode(data))
     code = (
         "import random, sys, numpy, torch\n"
-        "from resilient.state import encoding, rng\n"
+        "from resilient.state import encoding\n"
+        "from resilient.state.small import rng\n"
         "states = encoding.decode(open(sys.argv[1], 'rb').read())\n"
         "rng.RandomState().write(rng.Generators(*states))\n"
         "print(random.random(), numpy.random.random(), float(torch.rand(())))\n"

@@ -18,12 +18,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.state import restore, shard_checks
-from resilient.state.export import read_object
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.state.moving import restore, shard_checks
+from resilient.state.moving.shard_checks import check_restored, difference_of
 from resilient.state.protect import Protected
-from resilient.state.shard_checks import check_restored, difference_of
+from resilient_run.commands.export import read_object
 from tests.components.worker.ranks import run_ranks
 
 Mesh = tuple[int, int, int]

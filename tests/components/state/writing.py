@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from resilient.ipc.node_memory import NodeMemory
-from resilient.state.checkpoint_files import step_dir, steps_in
-from resilient.state.checkpoint_reader import problem_of
-from resilient.state.memory_checkpoint import MemoryCheckpoints
-from resilient.state.writer_process import SlotWriter
+from resilient.protocol.node_memory import NodeMemory
+from resilient.state.places.checkpoint_files import step_dir, steps_in
+from resilient.state.places.checkpoint_reader import problem_of
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints
+from resilient_run.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
 
 

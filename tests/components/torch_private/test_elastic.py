@@ -11,9 +11,9 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 from torch.numa import binding
 
-from resilient.rendezvous.etcd.torchrun import TorchrunNode, TorchrunState
 from resilient.torch_private import elastic
 from resilient.torch_private.torchrun_handler import AgentStoreHandler, NodeDesc, RendezvousState
+from resilient_run.rendezvous.etcd.torchrun import TorchrunNode, TorchrunState
 
 
 class InMemory(RendezvousBackend):

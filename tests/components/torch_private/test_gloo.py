@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from resilient.control import events as ev
+from resilient.protocol import events as ev
 from resilient.torch_private import gloo
 from tests.components.worker.harness import Agent, Worker
 from tests.components.worker.ranks import run_ranks
@@ -26,12 +26,12 @@ OUT_S = 3.0
 WORKER = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
-from resilient.control import events as ev
-from resilient.ipc import wire
+from resilient_run.decisions import events as ev
+from resilient.protocol import wire
 from resilient.errors import Interrupted
 from resilient.torch_private import gloo
 from resilient.devices import groups
-from resilient.worker.agent_client import AgentClient
+from resilient.process.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()
@@ -148,10 +148,10 @@ def test_blocked_threads_come_out_and_form_a_new_world(
 BUSY = """
 import os, time
 import torch, torch.distributed as dist
-from resilient.control import events as ev
-from resilient.ipc import wire
+from resilient_run.decisions import events as ev
+from resilient.protocol import wire
 from resilient.devices import groups
-from resilient.worker.agent_client import AgentClient
+from resilient.process.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()

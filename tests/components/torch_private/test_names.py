@@ -17,11 +17,11 @@ import resilient
 from resilient import private_names
 from resilient.errors import ConfigError
 from resilient.private_names import Feature, missing
-from resilient.state import fills
+from resilient.process.watcher import Watcher
+from resilient.state.objects import fills
 from resilient.torch_private import ddp, names
 from resilient.torch_private.process_groups import forget_process_groups
-from resilient.worker.watcher import Watcher
-from resilient_run import cli
+from resilient_run.commands import run
 
 FEATURES = [its for its in vars(names).values() if isinstance(its, Feature)]
 
@@ -68,7 +68,7 @@ def test_each_kind_of_place_can_lack_a_name() -> None:
 
 def test_a_name_that_safety_needs_is_refused_in_one_line(monkeypatch, capsys) -> None:
     monkeypatch.delattr(distributed_c10d, "_update_default_pg")  # only a recovery would miss it
-    assert cli.main(["script.py"]) == 2
+    assert run.main(["script.py"]) == 2
     assert "torch lacks _update_default_pg in torch.distributed" in only_line(capsys)
     with pytest.raises(SystemExit, match="2"):
         resilient.__getattr__("train")

@@ -20,7 +20,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from resilient.devices import step_clock
 from resilient.devices.step_clock import StepClock
-from resilient.ipc.page import Page, StepTimes
+from resilient.protocol.page import Page, StepTimes
 from resilient.torch_private import waits
 from tests.components.worker.ranks import run_ranks
 from tests.support.waiting import wait_at_gate

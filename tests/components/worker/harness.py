@@ -20,11 +20,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from resilient.control import events as ev
-from resilient.control.model import ResumeKind, ResumePoint
-from resilient.ipc import startup, wire
-from resilient.ipc.node_memory import NodeMemory
-from resilient.ipc.page import Page
+from resilient.protocol import events as ev
+from resilient.protocol import startup, wire
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.page import Page
 from resilient.resolver import without_name_servers
 from tests.support.clock import Deadline
 from tests.support.waiting import wait_until

@@ -31,7 +31,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
-from resilient.state import reshard, restore, shard_checks
+from resilient.state.moving import reshard, restore, shard_checks
 from resilient.state.snapshot import local_of
 from tests.support.waiting import wait_at_gate
 

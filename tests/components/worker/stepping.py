@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.gradients.averaging import Gradients
 from resilient.gradients.batches import Dealer, GlobalBatch, Microbatch, batch_seed, runs_of
+from resilient.protocol.model import ResumeKind, ResumePoint
 
 CPU = torch.device("cpu")
 

@@ -18,7 +18,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.training import carried
+from resilient.checks import carried
 
 LOSSES: list[float] = []
 

@@ -22,7 +22,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from resilient.data.loader import JobLoader
-from resilient.data.workers import MAX_DEATHS, Loading, LoadRequest
+from resilient.data.processes import MAX_DEATHS, Loading, LoadRequest
 from resilient.errors import ConfigError, Interrupted
 from resilient.torch_private.data_loader import data_workers
 from tests.components.worker.loaders import Hooks, hand_over, joined, make_loader, steps_of

@@ -15,11 +15,11 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.gradients.averaging import Gradients
 from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.torch_private import ddp
 from tests.components.worker.ranks import run_ranks
 from tests.components.worker.stepping import CPU

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.distributed import DistBackendError
 
-from resilient.control import events as ev
-from resilient.control.model import DEVICE_LOST_EXIT_CODE, Harm
 from resilient.devices import device
+from resilient.protocol import events as ev
+from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, Harm
 from tests.components.worker.harness import Agent
 from tests.components.worker.test_train import (
     STEPS,

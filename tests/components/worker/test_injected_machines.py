@@ -8,10 +8,10 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from resilient.control.model import LinkResult, Member, NodeResult, Slot, Worker
 from resilient.errors import Interrupted
-from resilient.ipc.page import Page
-from resilient.training.injector import Injector
+from resilient.loop.injector import Injector
+from resilient.protocol.model import LinkResult, Member, NodeResult, Slot, Worker
+from resilient.protocol.page import Page
 from resilient_run.workers.injected_faults import InjectedFaults
 
 PASSED = NodeResult((LinkResult("other"),))

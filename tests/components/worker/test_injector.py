@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.ipc.injections import KINDS, OF_MACHINES, POINTS, RAISING, Injection, parse
-from resilient.ipc.page import Page
-from resilient.training.injector import InjectedError, Injector
+from resilient.loop.injector import InjectedError, Injector
+from resilient.protocol.injections import KINDS, OF_MACHINES, POINTS, RAISING, Injection, parse
+from resilient.protocol.page import Page
 from tests.support import commands
 from tests.support.waiting import wait_until
 
@@ -158,7 +158,7 @@ def start(text: str, ticks: str = "") -> subprocess.Popen[bytes]:
     code = f"""
         import sys, threading, time
         sys.path.insert(0, {str(Path(__file__).parents[3])!r})
-        from resilient.training.injector import Injector
+        from resilient.loop.injector import Injector
         def tick():
             if {ticks!r}:
                 with open({ticks!r}, "a") as file:

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from resilient.gradients.batches import Microbatch
-from resilient.state.optimizers import KeptGradients
+from resilient.state.objects.optimizers import KeptGradients
 from tests.components.worker.ranks import run_ranks
 from tests.components.worker.stepping import BatchSchedule, Span, Stepper, in_microbatches
 from tests.support.forms import slow

@@ -19,15 +19,15 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from resilient.control import events as ev
-from resilient.control.mesh.layout import MeshLayout, choose
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import ResumeKind, ResumePoint, StateCopy
-from resilient.control.ranks import from_ranks, spans
 from resilient.devices.mesh import is_averaged_by_fsdp
 from resilient.errors import ConfigError
 from resilient.gradients.averaging import _without_common_parameters
 from resilient.gradients.weights import LossWeights
+from resilient.protocol import events as ev
+from resilient.protocol.mesh.layout import MeshLayout, choose
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.ranks import from_ranks, spans
 from tests.components.worker.harness import BEGINNING, Agent, Worker
 from tests.components.worker.mesh_results import ONE_RANK, Mesh, assert_all_struck, compare
 from tests.components.worker.ranks import run_ranks

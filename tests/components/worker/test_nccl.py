@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from resilient.control import events as ev
-from resilient.control.model import DEVICE_LOST_EXIT_CODE
 from resilient.devices import groups, libnccl, nccl
 from resilient.errors import ConfigError, DeviceFault, Interrupted
+from resilient.protocol import events as ev
+from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from tests.components.worker.harness import Agent
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer

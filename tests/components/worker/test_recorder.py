@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import numpy
 import torch
 
-from resilient.check.compare import Demand, gaps
-from resilient.check.records import Trial, read_recording
-from resilient.training.recorder import Recorder
+from resilient.checks.recorder import Recorder
+from resilient.protocol.check_records import Trial, read_recording
+from resilient_run.commands.check.compare import Demand, gaps
 
 
 def recorded(directory, change):

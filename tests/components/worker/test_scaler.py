@@ -11,13 +11,13 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import TensorDataset
 
-from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
+from resilient.loop.call import TrainCall
+from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.injector import Injector
+from resilient.loop.job import Job
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.training.call import TrainCall
-from resilient.training.context import NoAgent, ProcessContext
-from resilient.training.injector import Injector
-from resilient.training.job import Job
 from tests.components.worker.ranks import run_ranks
 from tests.support.forms import slow
 

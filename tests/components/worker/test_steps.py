@@ -17,15 +17,15 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.control.model import ResumeKind, ResumePoint
 from resilient.devices.generation import GenerationContext
 from resilient.errors import Interrupted
+from resilient.loop.call import TrainCall
+from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.injector import Injector
+from resilient.loop.votes import Votes
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.state.rank_state import record_of
-from resilient.training.call import TrainCall
-from resilient.training.context import NoAgent, ProcessContext
-from resilient.training.injector import Injector
-from resilient.training.votes import Votes
+from resilient.state.small.rank_state import record_of
 from tests.components.worker.ranks import run_ranks
 from tests.support.waiting import wait_until
 

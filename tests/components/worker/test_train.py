@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.model import StateCopy
-from resilient.ipc import startup, wire
+from resilient.protocol import events as ev
+from resilient.protocol import startup, wire
+from resilient.protocol.model import StateCopy
 from tests.components.worker.harness import Agent, Worker, memory, run_alone
 from tests.support import commands
 from tests.support.forms import slow
@@ -150,7 +150,7 @@ def test_an_exception_is_reported_and_the_same_process_goes_on(
         reports = answers(agent, 0, ranks)
         assert failed.error.type_name == "builtins.ValueError"
         assert failed.error.frame.startswith(str(TOY)) and " in train" in failed.error.frame
-        assert "the toy's own" in failed.error.text and "resilient/worker" not in failed.error.text
+        assert "the toy's own" in failed.error.text and "resilient/process" not in failed.error.text
         assert not failed.in_collective
         assert failed.step == 5 and failed.state_copies == (StateCopy(5, "live", 0),)
         agent.start(1, ranks, resume_point_of(reports, ranks, ranks))

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from resilient.state.export import export
+from resilient_run.commands.export import export
 from tests.jobs.equivalence.table import Row
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.harness import flatten

@@ -17,10 +17,11 @@ import socket
 import sys
 import time
 
-from resilient.control import events as ev
-from resilient.control.model import ErrorInfo, StateCopy
-from resilient.ipc import startup, wire
-from resilient.ipc.page import Activity, Page
+from resilient.protocol import events as ev
+from resilient.protocol import startup, wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.model import ErrorInfo, StateCopy
+from resilient.protocol.page import Page
 
 LAST_STEP = 10
 # Not from os.environ, where a spare ends when it reads its rank.

@@ -204,7 +204,9 @@ class Launcher:
         arguments = ["--log-dir", str(directory / "logs"), *map(str, argv)]
         with open(directory / "out.txt", "w") as out, open(directory / "err.txt", "w") as err:
             fds = [out.fileno(), err.fileno() if stderr is None else stderr]
-            pid = self._warm.fork("resilient_run.cli:main", [arguments], fds, self.base, env)
+            pid = self._warm.fork(
+                "resilient_run.commands.run:main", [arguments], fds, self.base, env
+            )
         self.runs.append(Run(pid, directory, self._warm))
         return self.runs[-1]
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from resilient_run import cli, waits
+from resilient_run import waits
+from resilient_run.commands import run
 
 
 def main(arguments: list[str]) -> int:
     waits.POLL_S, waits.PATIENCE_S, waits.STOPPED_S = 0.05, 0.4, 0.5
-    return cli.main(arguments)
+    return run.main(arguments)

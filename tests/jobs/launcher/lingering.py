@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 
-from resilient_run import cli
+from resilient_run.commands import run
 from resilient_run.output import web
 from tests.support.waiting import ENDLESS_S, POLL_S
 
@@ -20,4 +20,4 @@ def main(arguments: list[str]) -> int:
 
     web.LINGER_S = web.CONNECTION_TIMEOUT_S = ENDLESS_S
     web.Web.end = end
-    return cli.main(arguments)
+    return run.main(arguments)

@@ -12,7 +12,6 @@ import sys
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.ipc.endpoints import join_host_port, split_host_port
 from resilient_run.network import addresses
 from resilient_run.network.addresses import (
     interface_of,
@@ -20,6 +19,7 @@ from resilient_run.network.addresses import (
     own_address,
     parse_port_range,
 )
+from resilient_run.network.endpoints import join_host_port, split_host_port
 from tests.support.warm import ROOT
 
 # ---------------------------------------------------------------- text

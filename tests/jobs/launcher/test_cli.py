@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run import cli
+from resilient_run.commands import run as run_command
 from tests.jobs.launcher.harness import Launcher, without_state
 from tests.support import commands
 from tests.support.waiting import wait_until
@@ -116,7 +116,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_one_line_says_what_is_wrong(
     script: Path, arguments: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert cli.main(arguments.split()) == 2
+    assert run_command.main(arguments.split()) == 2
     printed = capsys.readouterr()
     assert printed.out == ""
     assert printed.err.startswith("resilient-run: error: "), printed.err
@@ -125,7 +125,7 @@ def test_one_line_says_what_is_wrong(
 
 
 def test_every_option_of_torchrun_is_taken(script: Path, tmp_path: Path) -> None:
-    options = cli.parse(
+    options = run_command.parse(
         f"--standalone --nnodes 1:1 --nproc_per_node 2 --rdzv-backend c10d --rdzv-id x7 "
         f"--rdzv-conf timeout=5 --max-restarts 3 --monitor-interval 1 --start-method forkserver "
         f"--event-log-handler null --role r --log-dir {tmp_path / 'logs'} -r 3 -t 0:1 "
@@ -147,7 +147,7 @@ def test_every_option_of_torchrun_is_taken(script: Path, tmp_path: Path) -> None
 
 
 def test_own_options(script: Path, tmp_path: Path) -> None:
-    options = cli.parse(
+    options = run_command.parse(
         f"--nproc-per-node 4 --spares 2 --replace no --min-world-size 3 --preload json "
         f"--preload csv --hang-timeout 12.5 --inject kill:rank=3,step=4 --inject stop:rank=0 "
         f"--checkpoint-dir ck --checkpoint-every 9 --interrupt-timeout 1 --kill-timeout 2 "
@@ -174,23 +174,25 @@ def test_the_environment_gives_defaults_and_a_flag_beats_it(
     monkeypatch.setenv("PET_SPARES", "3")
     monkeypatch.setenv("PET_NPROC_PER_NODE", "2")
     monkeypatch.setenv("PET_LOG_DIR", str(tmp_path / "logs"))
-    assert cli.parse(["script.py"]).config.num_spares == 3
-    assert cli.parse(["script.py"]).num_slots == 2
-    assert cli.parse(["--spares", "0", "script.py"]).config.num_spares == 0
+    assert run_command.parse(["script.py"]).config.num_spares == 3
+    assert run_command.parse(["script.py"]).num_slots == 2
+    assert run_command.parse(["--spares", "0", "script.py"]).config.num_spares == 0
 
 
 @pytest.mark.parametrize("text", ["auto", "5"])
 def test_only_its_own_option_shortens_the_first_step(script: Path, text: str) -> None:
     """A replacement may have to compile, whatever a step may take."""
     logs = str(script.parent / "logs")
-    options = cli.parse(["--hang-timeout", text, "--log-dir", logs, "script.py"])
+    options = run_command.parse(["--hang-timeout", text, "--log-dir", logs, "script.py"])
     assert options.limits.first_step_timeout_s is None
     assert options.config.start_timeout_s == (None if text in ("auto", "off") else 600)
 
 
 @pytest.mark.parametrize("text", ["cpu", "auto"])
 def test_number_of_workers_by_device(script: Path, tmp_path: Path, text: str) -> None:
-    options = cli.parse(["--nproc-per-node", text, "--log-dir", str(tmp_path / "l"), "script.py"])
+    options = run_command.parse(
+        ["--nproc-per-node", text, "--log-dir", str(tmp_path / "l"), "script.py"]
+    )
     import torch
 
     if text == "cpu" or not torch.accelerator.is_available():
@@ -204,12 +206,12 @@ def test_omp_num_threads_as_torchrun(
 ) -> None:
     monkeypatch.setenv("PET_LOG_DIR", str(tmp_path / "logs"))
     monkeypatch.delenv("OMP_NUM_THREADS")
-    cli.parse(["script.py"])
+    run_command.parse(["script.py"])
     assert "OMP_NUM_THREADS" not in os.environ
-    cli.parse(["--nproc-per-node", "2", "script.py"])
+    run_command.parse(["--nproc-per-node", "2", "script.py"])
     assert os.environ["OMP_NUM_THREADS"] == "1"
     monkeypatch.setenv("OMP_NUM_THREADS", "5")
-    cli.parse(["--nproc-per-node", "2", "script.py"])
+    run_command.parse(["--nproc-per-node", "2", "script.py"])
     assert os.environ["OMP_NUM_THREADS"] == "5"
 
 
@@ -292,7 +294,7 @@ def test_started_without_standard_streams(tmp_path: Path) -> None:
 
 def test_help_names_both_groups(script: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
-        cli.main(["--help"])
+        run_command.main(["--help"])
     assert ended.value.code == 0
     text = capsys.readouterr().out
     assert "--nproc-per-node" in text and "fault tolerance" in text and "--inject" in text
@@ -300,10 +302,10 @@ def test_help_names_both_groups(script: Path, capsys: pytest.CaptureFixture[str]
 
 def test_a_config_error_is_what_parse_raises(script: Path) -> None:
     with pytest.raises(ConfigError):
-        cli.parse(["--nnodes", "3:2", "script.py"])
+        run_command.parse(["--nnodes", "3:2", "script.py"])
 
 
 def test_arguments_of_the_script_may_look_like_abbreviations_of_our_options() -> None:
     arguments = ["--checkpoint", "a.pt", "--n", "1", "--log=x", "--r", "--spares", "7"]
-    parsed = cli.make_parser().parse_args(["--standal", "train.py", *arguments])
+    parsed = run_command.make_parser().parse_args(["--standal", "train.py", *arguments])
     assert parsed.standalone and parsed.training_script_args == arguments

@@ -17,15 +17,15 @@ from pathlib import Path
 import pyte
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.model import Wait, WaitKind
-from resilient.control.state import Decision
-from resilient.report.journal import read_journal
-from resilient.report.summary import summarize
-from resilient.report.text import summary_text
+from resilient.protocol import events as ev
+from resilient.protocol.model import Wait, WaitKind
 from resilient.stderr import say
+from resilient_run.decisions.state import Decision
 from resilient_run.output.console import Console
 from resilient_run.output.status import SOCKET_NAME, StatusServer
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
+from resilient_run.report.text import summary_text
 from tests.unit.report.journals import Job
 
 STATUS = {

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader
-from resilient.control.cluster import log as ch
-from resilient.control.model import Config
-from resilient.rendezvous import codec
-from resilient.report.journal import read_journal
-from resilient.report.summary import summarize
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config
+from resilient_run.decisions.cluster import leader
+from resilient_run.decisions.cluster import log as ch
 from resilient_run.output.journal import JournalWriter
+from resilient_run.rendezvous import codec
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S
 

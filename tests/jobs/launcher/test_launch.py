@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.launching.local import _arguments
+from resilient_run.commands.launch.local import _arguments
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT, WarmServer
 

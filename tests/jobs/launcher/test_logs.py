@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
-from resilient_run.cli import parse
+from resilient_run.commands.run import parse
 from resilient_run.workers.logs import Logs
 
 

@@ -13,9 +13,9 @@ from typing import Any
 import psutil
 import pytest
 
-from resilient.report.journal import read_journal
-from resilient.report.summary import summarize
-from resilient.report.text import summary_text
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
+from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.waiting import wait_until
 
@@ -181,8 +181,8 @@ def test_a_worker_that_was_sent_sigterm_asks_for_the_drain(launch: Launcher) -> 
 
 REACHES_MAIN_TOO_LATE = """
 import os, signal, socket, time
-from resilient.control import events as ev
-from resilient.ipc import startup, wire
+from resilient_run.decisions import events as ev
+from resilient.protocol import startup, wire
 agent = socket.socket(fileno=startup.take_handover().socket_fd)
 def ask_for_drain(signum, frame):
     agent.send(wire.encode(ev.DrainRequested(signum)))

@@ -7,7 +7,7 @@ import re
 import pytest
 import torch
 
-from resilient_run import cli
+from resilient_run.commands import run
 from resilient_run.options import OPTIONS
 
 NAMES = [option.name for option in OPTIONS]
@@ -15,7 +15,7 @@ NAMES = [option.name for option in OPTIONS]
 
 @pytest.mark.skipif(torch.__version__ >= "2.14", reason="a later torchrun may have more options")
 def test_each_option_has_one_row() -> None:
-    options = [action for action in cli.make_parser()._actions if action.option_strings]
+    options = [action for action in run.make_parser()._actions if action.option_strings]
     attributes = [action.dest for action in options if action.dest not in ("help", "help_all")]
     assert sorted(attributes) == sorted(option.attribute for option in OPTIONS)
 
@@ -23,7 +23,7 @@ def test_each_option_has_one_row() -> None:
 def test_help_shows_ten_options_and_help_all_shows_all(capsys: pytest.CaptureFixture[str]) -> None:
     def shown_by(flag: str) -> list[str]:
         with pytest.raises(SystemExit) as ended:
-            cli.parse([flag])
+            run.parse([flag])
         assert ended.value.code == 0
         text = capsys.readouterr().out
         assert "--help-all" in text

@@ -54,7 +54,7 @@ def as_process_1(script_text: str, directory: Path) -> Iterator[subprocess.Popen
     script.write_text(script_text)
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
     with subprocess.Popen(
-        [*UNSHARE, sys.executable, "-m", "resilient_run.cli", "--standalone",
+        [*UNSHARE, sys.executable, "-m", "resilient_run", "--standalone",
          "--log-dir", str(directory / "logs"), str(script)],
         env={**os.environ, "PYTHONPATH": path}, text=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

@@ -15,10 +15,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from resilient.control.cluster.log import NodeArrived
-from resilient.rendezvous.tcp.protocol import GREETING
+from resilient_run.decisions.cluster.log import NodeArrived
 from resilient_run.network import names, peers
 from resilient_run.network.peers import AgentHello, Connection, Listener, Peers, dial, reaches
+from resilient_run.rendezvous.tcp.protocol import GREETING
 from tests.components.timeouts import lift_timeouts
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S, wait_for, wait_until_async

@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from resilient.control.cluster.job_store import check_spec
 from resilient.errors import ConfigError
-from resilient_run import cli, rendezvous_options, slurm
+from resilient_run import rendezvous_options, slurm
+from resilient_run.commands import run
+from resilient_run.decisions.cluster.job_store import check_spec
 from resilient_run.options import JOB, NODE, OPTIONS, Option
 
 
@@ -21,7 +22,7 @@ def parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     (tmp_path / "train.py").write_text("")
     monkeypatch.chdir(tmp_path)
-    return lambda text: cli.parse([*text.split(), "--log-dir", str(tmp_path / "logs"), "train.py"])
+    return lambda text: run.parse([*text.split(), "--log-dir", str(tmp_path / "logs"), "train.py"])
 
 
 C10D = "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1"
@@ -173,7 +174,7 @@ def test_nodes_compare_the_options_of_the_job_and_no_others(
     parse: Any, option: Option, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An option that changes what a leader decides by must not have the scope of a node."""
-    monkeypatch.setattr(cli, "_make_launch", lambda args: None)  # train.py is no module or command
+    monkeypatch.setattr(run, "_make_launch", lambda args: None)  # train.py is no module or command
     placeholder = option.usage.partition(" ")[2]
     value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))
     theirs, mine = parse(BASE), parse(f"{BASE} {option.name} {value}")

@@ -8,15 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from resilient.control.cluster import node
-from resilient.control.cluster.job_store import JobStore
-from resilient.control.cluster.log import Change
-from resilient.control.model import Config
 from resilient.errors import RendezvousError
-from resilient.rendezvous import Compacted
-from resilient.rendezvous.local import LocalRendezvous
+from resilient.protocol.model import Config
 from resilient_run.agent.leading import Leading
 from resilient_run.agent.session import Presence, RendezvousSession
+from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster.job_store import JobStore
+from resilient_run.decisions.cluster.log import Change
+from resilient_run.rendezvous import Compacted
+from resilient_run.rendezvous.local import LocalRendezvous
 from tests.support.waiting import wait_until_async
 
 

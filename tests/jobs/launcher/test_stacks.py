@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.control.job import hangs
-from resilient.control.model import Fault, FaultKind, RankStack, Worker
+from resilient.protocol.model import Fault, FaultKind, RankStack, Worker
+from resilient_run.decisions.faults import hangs
 from resilient_run.workers import stacks
 
 OUTPUTS = Path(__file__).parent / "testdata" / "stacks"

@@ -20,9 +20,9 @@ import pytest
 import torch.distributed as dist
 
 from resilient.errors import ConfigError
-from resilient.health.threads import in_thread
 from resilient_run.agent import stores as stores_module
 from resilient_run.agent.stores import Stores
+from resilient_run.health.threads import in_thread
 from resilient_run.network.addresses import listen
 from resilient_run.zygote import store_process
 from tests.components.rendezvous.etcd_server import free_port

@@ -19,14 +19,14 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.report.as_json import summary_to_json
-from resilient.report.journal import read_journal
-from resilient.report.summary import summarize
-from resilient_run import cli
+from resilient_run.commands import run as run_command
 from resilient_run.options import Options
 from resilient_run.output import web
 from resilient_run.output.metrics import Metrics
 from resilient_run.rendezvous_options import RendezvousOptions
+from resilient_run.report.as_json import summary_to_json
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.launcher.test_managed import FAKE, wait_spare, wait_started, wait_step
 from tests.support.calls import wait_result
@@ -111,7 +111,7 @@ def test_mistakes_in_the_options_are_one_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def address(text: str) -> tuple[str, int] | None:
-        return cli.parse([f"--metrics={text}", f"--log-dir={tmp_path}", __file__]).metrics
+        return run_command.parse([f"--metrics={text}", f"--log-dir={tmp_path}", __file__]).metrics
 
     assert address("8080") == ("127.0.0.1", 8080)
     assert address("[::]:80") == ("::", 80)

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from resilient.check import command
-from resilient.check.records import VARIABLE, Recording
-from resilient.cli import main
+from resilient.protocol.check_records import VARIABLE, Recording
+from resilient_run.commands.check import command
+from resilient_run.commands.tools import main
 from tests.support.waiting import wait_at_most
 from tests.support.warm import WarmServer
 
-_MAINS = {"resilient_run": "resilient_run.cli:main"}
+_MAINS = {"resilient_run": "resilient_run.commands.run:main"}
 _COMPARE = command.Checkup._compare
 
 

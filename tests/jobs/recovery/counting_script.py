@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.training.votes import Votes
-from resilient.worker.agent_client import AgentClient
+from resilient.loop.votes import Votes
+from resilient.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS, is_last_step, wait_at_gate
 
 PLACES = ("optimizer", "after-step", "subgroup", "message", "section", "task")

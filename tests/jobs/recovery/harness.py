@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import torch
 
-from resilient.control.model import Plan
+from resilient.protocol.model import Plan
 from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until

@@ -19,8 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.state.fills import pending_writes
 from resilient.state.fingerprint import checksums_of
+from resilient.state.objects.fills import pending_writes
 from resilient.torch_private.tensors import local_tensor
 
 WIDTH = 512  # a weight has 1 MiB

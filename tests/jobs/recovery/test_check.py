@@ -43,7 +43,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
         "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "cache"),
         "PET_CHECKPOINT_DIR": str(work / "checkpoints"),
     }
-    command = [sys.executable, "-m", "resilient.cli", "check", TWO, SCRIPT]
+    command = [sys.executable, "-m", "resilient_run.commands.tools", "check", TWO, SCRIPT]
     done = commands.run(command, env=environment, cwd=work, capture_output=True, text=True)
     assert done.returncode == 0 and "All runs match" in done.stdout, done.stdout + done.stderr
     assert done.stdout.count("equal bits") == 5 and "equal within rounding" in done.stdout

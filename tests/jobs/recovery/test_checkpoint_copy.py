@@ -27,12 +27,12 @@ import fsspec
 import pytest
 import torch
 
-from resilient import cli
-from resilient.report.journal import find_journal, read_journal
-from resilient.state import checkpoint_reader, checkpoint_writer
-from resilient.state.checkpoint_files import DiskRequest
+from resilient.state.places import checkpoint_reader, checkpoint_writer
+from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.checkpoints.upload import MANIFEST, Storage
+from resilient_run.commands import tools
+from resilient_run.report.journal import find_journal, read_journal
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate
 from tests.support.forms import NUM_KILLS, slow
@@ -316,7 +316,7 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     job = at_gate(launch, *options, "--checkpoint-every=7", "--memory-checkpoint-every=3")
 
     def show(*command: str) -> str:
-        assert cli.main([*command, str(job.out / "logs")]) == 0
+        assert tools.main([*command, str(job.out / "logs")]) == 0
         return capsys.readouterr().out
 
     copies = {"memory": 9, "disk": 7, "bucket": 7}

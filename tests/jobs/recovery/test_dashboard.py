@@ -7,7 +7,7 @@ import shutil
 
 import pytest
 
-from resilient.cli import main as resilient_command
+from resilient_run.commands.tools import main as resilient_command
 from tests.jobs.recovery.harness import kill_at_once
 from tests.support.waiting import wait_until
 

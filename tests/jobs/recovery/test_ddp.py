@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.export import export
+from resilient_run.commands.export import export
 from tests.jobs.recovery.harness import Run, assert_same_state, final_state
 from tests.jobs.recovery.nodes import Nodes, microbatches_of
 from tests.support.forms import gpu_sample, slow

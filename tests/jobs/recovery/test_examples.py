@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.report.metrics import curve_of
+from resilient_run.report.metrics import curve_of
 from tests.components.rendezvous.etcd_server import free_port
 from tests.components.worker.harness import run_alone
 from tests.gpu import emulator
@@ -192,7 +192,10 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
 
 def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
     """Run lines of a shell in this directory, check that they succeed, and return the output."""
-    for name, module in (("resilient", "resilient.cli"), ("resilient-run", "resilient_run.cli")):
+    for name, module in (
+        ("resilient", "resilient_run.commands.tools"),
+        ("resilient-run", "resilient_run.commands.run"),
+    ):
         command = tmp_path / name
         command.write_text(f'#!/bin/sh\nexec {sys.executable} -m {module} "$@"\n')
         command.chmod(0o700)

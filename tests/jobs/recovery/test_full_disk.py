@@ -15,11 +15,11 @@ from pathlib import Path
 import pytest
 
 from resilient import stderr
-from resilient.control.model import Config
-from resilient.report.journal import read_journal
-from resilient.state.checkpoint_files import steps_in
-from resilient.state.checkpoint_reader import load_record
+from resilient.protocol.model import Config
+from resilient.state.places.checkpoint_files import steps_in
+from resilient.state.places.checkpoint_reader import load_record
 from resilient_run.output.journal import JournalWriter
+from resilient_run.report.journal import read_journal
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate
 from tests.support.forms import slow

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.cli import main
+from resilient_run.commands.tools import main
 from tests.jobs.launcher.harness import Launcher, is_alive
 from tests.jobs.recovery.harness import EXACT, Run
 from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
@@ -18,7 +18,7 @@ from tests.support.waiting import WAIT_S, wait_until
 
 CHECK = """
 import json, pathlib
-from resilient.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, Verdict
 
 def look():
     told = json.loads(pathlib.Path({path!r}).read_text())

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control.job.slow_ranks import NUM_STEPS
-from resilient.ipc.node_memory import NodeMemory
-from resilient.state.checkpoint_files import check_files, summaries
-from resilient.state.writer_process import TITLE
+from resilient.protocol.node_memory import NodeMemory
+from resilient.state.places.checkpoint_files import check_files, summaries
+from resilient_run.decisions.faults.slow_ranks import NUM_STEPS
+from resilient_run.helpers.writer_process import TITLE
 from tests.components.state.writing import scan
 from tests.components.worker.mesh_results import (
     ONE_RANK,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.export import export
+from resilient_run.commands.export import export
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.harness import final_state
 from tests.jobs.recovery.nodes import Nodes

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.export import export
+from resilient_run.commands.export import export
 from tests.jobs.recovery.harness import Run, final_state
 from tests.jobs.recovery.nodes import Nodes
 from tests.jobs.recovery.rank_shards_script import expected

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.report.journal import find_journal
+from resilient_run.report.journal import find_journal
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.replay import main
 

@@ -54,7 +54,7 @@ def environment() -> dict[str, str]:
 
 def look(*arguments: str) -> str:
     done = commands.run(
-        [sys.executable, "-m", "resilient.cli", *arguments],
+        [sys.executable, "-m", "resilient_run.commands.tools", *arguments],
         env=environment(),
         capture_output=True,
         text=True,
@@ -72,7 +72,13 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     began_s, clock_began_s = time.monotonic(), clock.now_s()
     done = commands.run(
         [
-            *(sys.executable, "-m", "resilient_run.cli", "--standalone", "--nproc-per-node=2"),
+            *(
+                sys.executable,
+                "-m",
+                "resilient_run.commands.run",
+                "--standalone",
+                "--nproc-per-node=2",
+            ),
             *(f"--log-dir={tmp_path / 'logs'}", "--inject=kill:rank=1,step=5"),
             *(str(script), "20", "0.01"),
         ],

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from resilient.cli import main
+from resilient_run.commands.tools import main
 from tests.components.rendezvous.etcd_server import free_port
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.harness import EXACT

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient.report.journal import read_journal
-from resilient.report.summary import summarize
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
 from tests.jobs.launcher.harness import Launcher
 from tests.support.forms import gpu_sample
 from tests.support.references import References

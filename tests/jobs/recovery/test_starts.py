@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state import checkpoint_reader
-from resilient.state.checkpoint_files import DATA, INDEX, MANIFEST, step_dir, steps_in
+from resilient.state.places import checkpoint_reader
+from resilient.state.places.checkpoint_files import DATA, INDEX, MANIFEST, step_dir, steps_in
 from tests.jobs.recovery import stops
 from tests.jobs.recovery.harness import (
     Launch,

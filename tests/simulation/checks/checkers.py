@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NoReturn
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader, node
-from resilient.control.cluster import log as ch
-from resilient.control.model import ErrorInfo, Finding, Phase, Plan, ResumeKind, Slot, Worker
+from resilient.protocol import events as ev
+from resilient.protocol.model import ErrorInfo, Finding, Phase, Plan, ResumeKind, Slot, Worker
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import log as ch
 from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks
 from tests.simulation.checks.node_checks import NodeChecks

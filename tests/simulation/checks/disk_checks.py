@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.cluster import log as ch
-from resilient.control.job.ending import MAX_PAUSE_S
-from resilient.control.model import INSIDE, Outcome, Phase, ResumeKind, Worker
-from resilient.control.state import Decision, JobState
+from resilient.protocol import events as ev
+from resilient.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.job.ending import MAX_PAUSE_S
+from resilient_run.decisions.state import Decision, JobState
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

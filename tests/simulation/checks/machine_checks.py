@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from resilient.control.model import Outcome, Phase
-from resilient.control.state import JobState
+from resilient.protocol.model import Outcome, Phase
+from resilient_run.decisions.state import JobState
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

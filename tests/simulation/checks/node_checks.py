@@ -6,9 +6,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from resilient.control.cluster import log as ch
-from resilient.control.cluster import node
-from resilient.control.model import Outcome
+from resilient.protocol.model import Outcome
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.cluster import node
-from resilient.control.model import Slot
+from resilient.protocol import events as ev
+from resilient.protocol.model import Slot
+from resilient_run.decisions.cluster import node
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
 from tests.simulation.show import show
 from tests.simulation.world.generation_model import error_of

@@ -15,8 +15,8 @@ from random import Random
 
 from msgspec.structs import replace
 
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Config
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import Config
 
 HURT_S = 300.0
 """Faults only happen before this time. Then everything is repaired."""

@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader, node
-from resilient.control.cluster import log as ch
-from resilient.control.cluster.job_store import Lease, LeaseLost, NameTaken
-from resilient.control.job.slow_ranks import SlownessReport, SlowRanks
-from resilient.control.model import Outcome, Plan, Worker
 from resilient.errors import RendezvousError
+from resilient.protocol import events as ev
+from resilient.protocol.model import Outcome, Plan, Worker
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
+from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy

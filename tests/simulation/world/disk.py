@@ -10,8 +10,8 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.model import BadCheckpoint, Plan
+from resilient.protocol import events as ev
+from resilient.protocol.model import BadCheckpoint, Plan
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:

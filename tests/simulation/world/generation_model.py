@@ -11,8 +11,8 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.model import ErrorInfo, Plan, ResumeKind
+from resilient.protocol import events as ev
+from resilient.protocol.model import ErrorInfo, Plan, ResumeKind
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
-from resilient.control.cluster import log as ch
 from resilient.errors import RendezvousError
+from resilient_run.decisions.cluster import log as ch
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from resilient.control import events as ev
-from resilient.control.model import SIGKILL_STATUS, ErrorInfo, LinkResult, NodeResult, Plan
+from resilient.protocol import events as ev
+from resilient.protocol.model import SIGKILL_STATUS, ErrorInfo, LinkResult, NodeResult, Plan
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

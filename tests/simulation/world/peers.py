@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from resilient.control.cluster import log as ch
-from resilient.control.cluster import node
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from resilient.control import events as ev
-from resilient.control.cluster import node
-from resilient.control.model import NEEDS_RANK, ErrorInfo, Plan, Slot, StateCopy, Worker
+from resilient.protocol import events as ev
+from resilient.protocol.model import NEEDS_RANK, ErrorInfo, Plan, Slot, StateCopy, Worker
+from resilient_run.decisions.cluster import node
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from resilient.control.cluster.job_store import Candidacy, JobStore, Lease
-from resilient.control.cluster.log import Change
 from resilient.errors import RendezvousError
+from resilient_run.decisions.cluster.job_store import Candidacy, JobStore, Lease
+from resilient_run.decisions.cluster.log import Change
 
 
 class SimulatedStore(JobStore):

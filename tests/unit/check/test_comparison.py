@@ -5,8 +5,15 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from resilient.check.compare import Demand, first_gap, noise_of
-from resilient.check.records import Digest, Heading, Recording, Role, StepRecord, read_recording
+from resilient.protocol.check_records import (
+    Digest,
+    Heading,
+    Recording,
+    Role,
+    StepRecord,
+    read_recording,
+)
+from resilient_run.commands.check.compare import Demand, first_gap, noise_of
 
 ROUNDING = Demand(allows_rounding=True)
 

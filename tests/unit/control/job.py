@@ -7,11 +7,11 @@ of scenario.py.
 
 from __future__ import annotations
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader as ld
-from resilient.control.cluster import log as ch
-from resilient.control.model import Config, Phase, StateCopy
-from resilient.control.state import JobState
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config, Phase, StateCopy
+from resilient_run.decisions.cluster import leader as ld
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.state import JobState
 from tests.scenarios.scenario import parse_report, parse_worker, show_effect, show_effects
 
 CONFIG = Config(min_nodes=1, max_nodes=2, num_spares=0)

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from resilient.control import events as ev
-from resilient.control.job import coordinator, policy, resume_point
-from resilient.control.model import (
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol import resume_point
+from resilient.protocol.model import (
     Config,
     ErrorInfo,
     Fault,
@@ -25,9 +26,10 @@ from resilient.control.model import (
     StateCopy,
     Worker,
 )
-from resilient.control.ranks import bit
-from resilient.control.state import Decision, JobState
-from resilient.errors import ConfigError
+from resilient.protocol.ranks import bit
+from resilient_run.decisions.faults import policy
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios.scenario import Scenario
 
 W0, W1, W2 = (Worker("n0", number) for number in range(3))

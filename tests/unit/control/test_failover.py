@@ -5,11 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import fields, replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader as ld
-from resilient.control.cluster import log as ch
-from resilient.control.job import coordinator, failover
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     Member,
     Outcome,
     Phase,
@@ -22,7 +19,10 @@ from resilient.control.model import (
     Worker,
     runs_of,
 )
-from resilient.control.state import Durable
+from resilient_run.decisions.cluster import leader as ld
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.job import coordinator, failover
+from resilient_run.decisions.state import Durable
 from tests.scenarios.scenario import parse_report, parse_worker
 from tests.unit.control.job import CONFIG, Job, show, training
 

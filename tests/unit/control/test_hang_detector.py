@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.control.cluster import hang_detector as d
-from resilient.control.job import stalls
-from resilient.control.model import Worker
+from resilient.protocol.model import Worker
+from resilient_run.decisions.cluster import hang_detector as d
+from resilient_run.decisions.faults import stalls
 
 A, B = Worker("n0", 0), Worker("n0", 1)
 POLL_S = 0.1

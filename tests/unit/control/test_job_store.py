@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.control.cluster.job_store import JobStore, LeaseLost, NameTaken, check_spec
-from resilient.control.cluster.log import Change, LeaderChanged, NodeGone
 from resilient.errors import ConfigError, RendezvousError
+from resilient_run.decisions.cluster.job_store import JobStore, LeaseLost, NameTaken, check_spec
+from resilient_run.decisions.cluster.log import Change, LeaderChanged, NodeGone
 
 
 def test_a_lease_lasts_its_time_from_the_last_renewal() -> None:

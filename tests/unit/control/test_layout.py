@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import strategies as st
 
-from resilient.control.mesh.layout import MeshLayout, Refusal, choose
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Slot
 from resilient.errors import ConfigError
+from resilient.protocol.mesh.layout import MeshLayout, Refusal, choose
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import Slot
 from tests.support.forms import examples
 
 Alive = Mapping[str, list[int]]

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader as ld
-from resilient.control.cluster import log as ch
-from resilient.control.model import Config, Outcome, Phase, Plan, Slot, StateCopy, Status, Worker
 from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config, Outcome, Phase, Plan, Slot, StateCopy, Status, Worker
+from resilient_run.decisions.cluster import leader as ld
+from resilient_run.decisions.cluster import log as ch
 from tests.scenarios.scenario import parse_worker
 from tests.unit.control.job import CONFIG, Job, show, training
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.control.cluster.liveness import Liveness, judge_silence
+from resilient_run.decisions.cluster.liveness import Liveness, judge_silence
 
 LIMIT_S = 10.0
 

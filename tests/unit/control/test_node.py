@@ -7,10 +7,9 @@ from collections.abc import Iterable
 import pytest
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster import log as ch
-from resilient.control.cluster import node as n
-from resilient.control.model import (
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     BadCheckpoint,
     ErrorInfo,
     Member,
@@ -26,8 +25,9 @@ from resilient.control.model import (
     WorkerReport,
     runs_of,
 )
-from resilient.control.state import Durable
-from resilient.errors import ConfigError
+from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node as n
+from resilient_run.decisions.state import Durable
 
 CONFIG = n.NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
 ERROR = ErrorInfo("RuntimeError", "train.py:3 in main")

@@ -8,9 +8,9 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from resilient.control.events import RunNodeTest
-from resilient.control.job.node_test import judge, rounds
-from resilient.control.model import LinkResult, NodeResult
+from resilient.protocol.events import RunNodeTest
+from resilient.protocol.model import LinkResult, NodeResult
+from resilient_run.decisions.faults.node_test import judge, rounds
 
 
 def names(size: int, prefix: str = "n") -> list[str]:

@@ -10,12 +10,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from resilient.control import events as ev
-from resilient.control.cluster.log import Published
-from resilient.control.job import coordinator, failover
-from resilient.control.job.placement import show
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
     Config,
     Outcome,
     Phase,
@@ -28,8 +25,11 @@ from resilient.control.model import (
     Worker,
     WorkerReport,
 )
-from resilient.control.ranks import iterate
-from resilient.rendezvous import codec
+from resilient.protocol.ranks import iterate
+from resilient_run.decisions.cluster.log import Published
+from resilient_run.decisions.job import coordinator, failover
+from resilient_run.decisions.members.placement import show
+from resilient_run.rendezvous import codec
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
 
 SHARDING_ID = 7

@@ -8,10 +8,9 @@ import random
 import pytest
 from msgspec import structs
 
-from resilient.control import events as ev
-from resilient.control import ranks
-from resilient.control.job import coordinator
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol import ranks
+from resilient.protocol.model import (
     Config,
     Member,
     Phase,
@@ -24,7 +23,8 @@ from resilient.control.model import (
     Worker,
     runs_of,
 )
-from resilient.control.state import JobState, Roster
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import JobState, Roster
 
 WIDTHS = (0, 1, 2, 17, 64, 300)
 

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from resilient.control.job import resume_point
-from resilient.control.model import Group, ResumeKind, ResumePoint, StateCopy
-from resilient.control.ranks import bit
+from resilient.protocol import resume_point
+from resilient.protocol.model import Group, ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.ranks import bit
 
 
 def held(*told: str) -> list[Group]:

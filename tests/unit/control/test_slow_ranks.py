@@ -8,16 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.control.events import WorkMeasured
-from resilient.control.job.slow_ranks import (
-    SlownessReport,
-    SlowRanks,
-    WorkSummary,
-    WorkTimes,
-    compare,
-)
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import (
+from resilient.protocol.events import WorkMeasured
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
     Config,
     Member,
     Phase,
@@ -30,7 +23,14 @@ from resilient.control.model import (
     Worker,
     runs_of,
 )
-from resilient.control.state import JobState, WorkerState
+from resilient_run.decisions.faults.slow_ranks import (
+    SlownessReport,
+    SlowRanks,
+    WorkSummary,
+    WorkTimes,
+    compare,
+)
+from resilient_run.decisions.state import JobState, WorkerState
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"
 """Work of four ranks in milliseconds, a line for each step. A healthy step needs 35 ms. The machine

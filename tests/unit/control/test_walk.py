@@ -11,18 +11,14 @@ from typing import Any
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.job import (
-    coordinator,
-    membership,
-    next_members,
-    policy,
-    transitions,
-)
-from resilient.control.job.draft import DecisionDraft
-from resilient.control.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
-from resilient.control.ranks import iterate
-from resilient.control.state import JobState
+from resilient.protocol import events as ev
+from resilient.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
+from resilient.protocol.ranks import iterate
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults import policy
+from resilient_run.decisions.job import coordinator, transitions
+from resilient_run.decisions.members import membership, next_members
+from resilient_run.decisions.state import JobState
 from tests.support import commands
 from tests.unit.control import walk
 

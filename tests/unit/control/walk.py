@@ -17,9 +17,8 @@ from typing import Any
 
 from msgspec import structs
 
-from resilient.control import events as ev
-from resilient.control.job import coordinator
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
     Config,
     ErrorInfo,
     Harm,
@@ -32,7 +31,8 @@ from resilient.control.model import (
     Status,
     Worker,
 )
-from resilient.control.state import Decision
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import Decision
 from tests.scenarios.scenario import show_effects
 
 NODE = "n0"

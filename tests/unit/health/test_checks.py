@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from resilient.health.checks import Check, Standing, Verdict, is_fit, standings, unread, worst
-from resilient.health.host_verdicts import Host, judge
+from resilient_run.health.checks import Check, Standing, Verdict, is_fit, standings, unread, worst
+from resilient_run.health.host_verdicts import Host, judge
 
 READINGS = json.loads(
     (Path(__file__).parents[2] / "components/health/data" / "host.json").read_text()

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from resilient.cli import main
-from resilient.control import events as ev
-from resilient.control.model import Machine
-from resilient.health import machine_file
+from resilient.protocol import events as ev
+from resilient.protocol.model import Machine
+from resilient_run.commands.tools import main
+from resilient_run.health import machine_file
 
 
 @pytest.fixture

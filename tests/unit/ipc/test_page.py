@@ -11,8 +11,9 @@ from unittest.mock import patch
 
 import pytest
 
-from resilient.ipc import page as pages
-from resilient.ipc.page import Activity, Page, StepTimes
+from resilient.protocol import page as pages
+from resilient.protocol.activity import Activity
+from resilient.protocol.page import Page, StepTimes
 from tests.support.clock import Deadline
 from tests.support.forms import slow
 from tests.support.seeds import SEED

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from resilient.ipc import peer_page
-from resilient.ipc.page import NUM_RECORDS, Page
-from resilient.ipc.peer_page import RecordReceiver, RecordSender
+from resilient.protocol import peer_page
+from resilient.protocol.page import NUM_RECORDS, Page
+from resilient.protocol.peer_page import RecordReceiver, RecordSender
 from tests.support.waiting import ENDLESS_S, wait_until
 
 

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from resilient.ipc import startup
+from resilient.protocol import startup
 
 
 def test_a_handover_is_taken_once_and_may_have_arguments_that_are_not_utf_8(

@@ -11,9 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from resilient.control import events as ev
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
     ErrorInfo,
     Fault,
     FaultKind,
@@ -28,8 +29,7 @@ from resilient.control.model import (
     StateCopy,
     Worker,
 )
-from resilient.ipc import wire
-from resilient.report.journal import Record, parse_record
+from resilient_run.report.journal import Record, parse_record
 from resilient_run.workers.process import WorkerProcess
 from tests.unit.control.test_coordinator import EXAMPLES
 

@@ -11,12 +11,12 @@ from typing import Any
 
 import msgspec
 
-from resilient.control import events as ev
-from resilient.control.job import coordinator
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import Config, ErrorInfo, Phase, StateCopy, Worker
-from resilient.control.state import JobState
-from resilient.report.journal import VERSION, Header, Record
+from resilient.protocol import events as ev
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import Config, ErrorInfo, Phase, StateCopy, Worker
+from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.state import JobState
+from resilient_run.report.journal import VERSION, Header, Record
 from tests.support import commands
 
 NODE = "a"
@@ -34,7 +34,7 @@ def code_without_a_reader(arguments: Sequence[str]) -> int:
     os.close(read_end)
     try:
         done = commands.run(
-            [sys.executable, "-m", "resilient.cli", *arguments],
+            [sys.executable, "-m", "resilient_run.commands.tools", *arguments],
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdout=write_end,
             stderr=subprocess.PIPE,

@@ -17,7 +17,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from resilient.report.journal import find_journal
+from resilient_run.report.journal import find_journal
 from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -28,7 +28,13 @@ JOB_TIMEOUT_S = 100
 
 def run_job(directory: Path) -> Path:
     """Three ranks, twelve steps; rank 1 is killed in step 5. Returns the journal's path."""
-    command = [sys.executable, "-m", "resilient_run.cli", "--standalone", "--nproc-per-node=3"]
+    command = [
+        sys.executable,
+        "-m",
+        "resilient_run.commands.run",
+        "--standalone",
+        "--nproc-per-node=3",
+    ]
     command += [f"--log-dir={directory / 'logs'}", "--inject=kill:rank=1,step=5"]
     command += [str(TRAIN), "--out", str(directory), "--steps=12"]
     environment = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'launcher'}"}

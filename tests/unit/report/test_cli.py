@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.cli import main
-from resilient.control.model import Config
-from resilient.report import cli
-from resilient.report.journal import find_journal
+from resilient.protocol.model import Config
+from resilient_run.commands import report
+from resilient_run.commands.tools import main
+from resilient_run.report.journal import find_journal
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line
@@ -117,8 +117,10 @@ def test_status_takes_no_job_of_another_user(
 ) -> None:
     if os.getuid() != 0:
         pytest.skip("only root can give a directory to another user")
-    monkeypatch.setattr(cli.tempfile, "tempdir", str(tmp_path / "tmp"))
-    monkeypatch.setattr(cli.psutil, "process_iter", lambda: [cli.psutil.Process()])  # no other test
+    monkeypatch.setattr(report.tempfile, "tempdir", str(tmp_path / "tmp"))
+    monkeypatch.setattr(
+        report.psutil, "process_iter", lambda: [report.psutil.Process()]
+    )  # no other test
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")
     own, planted = (tmp_path / "tmp" / f"torchelastic_{name}" / "run" for name in ("a", "b"))
@@ -145,7 +147,7 @@ def test_status_takes_no_job_of_another_user(
 
 @pytest.fixture(autouse=True)
 def patient_status(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli, "STATUS_TIMEOUT_S", ENDLESS_S)
+    monkeypatch.setattr(report, "STATUS_TIMEOUT_S", ENDLESS_S)
 
 
 @contextmanager
@@ -153,7 +155,7 @@ def agent(run_dir: Path, answer: bytes, pause_s: float = 0) -> Iterator[None]:
     """Answers one question; if there is a pause, byte by byte until nobody listens."""
     with socket.socket(socket.AF_UNIX) as server:
         directory = os.open(run_dir, os.O_PATH)
-        server.bind(f"/proc/self/fd/{directory}/{cli.STATUS_SOCKET}")
+        server.bind(f"/proc/self/fd/{directory}/{report.STATUS_SOCKET}")
         os.close(directory)
         server.listen()
 
@@ -204,7 +206,7 @@ def test_status_of_an_agent_that_answers_nonsense(
     pause_s: float,
 ) -> None:
     if pause_s:
-        monkeypatch.setattr(cli, "STATUS_TIMEOUT_S", 0.5)
+        monkeypatch.setattr(report, "STATUS_TIMEOUT_S", 0.5)
     with agent(run_dir, answer, pause_s):
         assert main(["status", str(run_dir)]) == 0
     assert capsys.readouterr().out.startswith("no agent answers")
@@ -219,6 +221,7 @@ def test_no_command_is_usage(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_it_starts_at_once() -> None:
     """Looking at a job must not wait for torch."""
-    code = "import resilient.cli, sys; sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
+    code = "import resilient_run.commands.tools, sys; "
+    code += "sys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     assert commands.run([sys.executable, "-c", code], env=environment, timeout_s=60).returncode == 0

@@ -8,17 +8,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.cluster import leader
-from resilient.control.job import failover
-from resilient.control.model import Config, Outcome, Phase, Status, Worker, WorkerReport
-from resilient.report.journal import Record, TookOver, parse_record
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config, Outcome, Phase, Status, Worker, WorkerReport
+from resilient_run.decisions.cluster import leader
+from resilient_run.decisions.job import failover
+from resilient_run.report.journal import Record, TookOver, parse_record
 from tests.components.rendezvous.test_codec import archive, plan, seeds
 from tests.simulation.run import run
 
 
 def told() -> failover.FailoverInputs:
-    from resilient.control.cluster.log import Published
+    from resilient_run.decisions.cluster.log import Published
 
     report = WorkerReport(Worker("n1", 3), Status.RESTORED, None, 7, 12)
     joined = ev.NodeJoined("n1", 2, 9, (report,), 4, 10, True)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.model import FaultKind, Phase
 from resilient.errors import ConfigError
-from resilient.report.journal import find_journal, read_journal
-from resilient.report.summary import summarize
-from resilient.report.text import summary_text
+from resilient.protocol import events as ev
+from resilient.protocol.model import FaultKind, Phase
+from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.summary import summarize
+from resilient_run.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 
 

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from resilient.cli import main
-from resilient.report import metrics
-from resilient.report.copies import setbacks
-from resilient.report.journal import read_journal
-from resilient.report.live import Follower, page_data
-from resilient.report.metrics import Curve, curve_of
-from resilient.report.summary import summarize
-from resilient.training.metrics import MetricsLog
+from resilient.loop.metrics import MetricsLog
+from resilient_run.commands.tools import main
+from resilient_run.report import metrics
+from resilient_run.report.copies import setbacks
+from resilient_run.report.journal import read_journal
+from resilient_run.report.live import Follower, page_data
+from resilient_run.report.metrics import Curve, curve_of
+from resilient_run.report.summary import summarize
 from tests.unit.report.journals import Job
 
 

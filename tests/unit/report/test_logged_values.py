@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.report.metrics import curve_of
-from resilient.training.metrics import MetricsLog
+from resilient.loop.metrics import MetricsLog
+from resilient_run.report.metrics import curve_of
 from tests.unit.report.journals import Job
 
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from scipy import stats
 
-from resilient.cli import main
-from resilient.control import events as ev
-from resilient.report.cost_model import best_interval, goodput, in_repair, quantile
-from resilient.report.plan import poisson_interval
+from resilient.protocol import events as ev
+from resilient_run.commands.plan import poisson_interval
+from resilient_run.commands.tools import main
+from resilient_run.report.cost_model import best_interval, goodput, in_repair, quantile
 from tests.unit.report.journals import ROOT, Job
 
 HOUR, DAY = 3600, 86400

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient import cli
-from resilient.control import events as ev
-from resilient.control.job import coordinator
-from resilient.control.model import Config, Outcome, Plan, RankRun, ResumeKind, ResumePoint, Worker
 from resilient.errors import ConfigError
-from resilient.report.journal import VERSION, read_journal
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config, Outcome, Plan, RankRun, ResumeKind, ResumePoint, Worker
+from resilient_run.commands import tools
+from resilient_run.decisions.job import coordinator
+from resilient_run.report.journal import VERSION, read_journal
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.replay import brief, main
 from tests.unit.report.journals import HEADER, Job, line
@@ -262,7 +262,7 @@ def test_what_is_no_file_is_told_and_not_waited_for(
     os.mkfifo(pipe)
     for command in ("report", "status"):
         for path in (pipe, "/dev/null"):
-            assert cli.main([command, str(path)]) == 2
+            assert tools.main([command, str(path)]) == 2
             captured = capsys.readouterr()
             assert captured.out == ""
             assert captured.err.count("\n") == 1

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from resilient.control import events as ev
-from resilient.control.mesh.parallel import Parallel
-from resilient.control.model import (
+from resilient.protocol import events as ev
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
     BadCheckpoint,
     ErrorInfo,
     FaultKind,
@@ -17,9 +17,9 @@ from resilient.control.model import (
     RankStack,
     StateCopy,
 )
-from resilient.report.journal import Journal, read_journal
-from resilient.report.summary import Summary, summarize
-from resilient.report.text import summary_text
+from resilient_run.report.journal import Journal, read_journal
+from resilient_run.report.summary import Summary, summarize
+from resilient_run.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 
 

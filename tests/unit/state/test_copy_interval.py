@@ -9,7 +9,7 @@ from fractions import Fraction
 import pytest
 from hypothesis import strategies as st
 
-from resilient.state.copy_interval import Pace, interval
+from resilient.state.places.copy_interval import Pace, interval
 from tests.support.forms import examples
 
 BOUNDS = (1, 1000)

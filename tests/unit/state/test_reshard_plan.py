@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from resilient.state import reshard_plan
-from resilient.state.reshard_plan import (
+from resilient.state.moving import reshard_plan
+from resilient.state.moving.reshard_plan import (
     Box,
     Edges,
     Even,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.state import routes
-from resilient.state.routes import Offer
+from resilient.state.moving import routes
+from resilient.state.moving.routes import Offer
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.control.model import Mismatch
-from resilient.training.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script
+from resilient.checks.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script
+from resilient.protocol.model import Mismatch
 
 UNDECIDED = Mismatch(5, "w", checksums=(7, 8))
 MANY = MAX_SUSPECTS + 1

@@ -1,0 +1,237 @@
+"""`resilient doctor --node-test`, which runs the node test of a job without a job.
+
+The command takes the options of `resilient-run`, and runs the test as an agent does. So it uses the
+interfaces and the devices that a job with these options would use.
+
+The nodes need no leases and no leader. They meet at a TCPStore on the node of the endpoint, and
+each of them appends its name, and later its answer. This node then prints the verdict on all nodes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import errno
+import os
+import select
+import socket
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol.model import NodeResult, Slot
+from resilient.resolver import without_name_servers
+from resilient.stderr import one_line, say
+from resilient_run.commands import doctor, run
+from resilient_run.decisions.faults import node_test
+from resilient_run.health.checks import Check, Verdict, text_of
+from resilient_run.rendezvous.tcp.dns import as_address, resolve
+from resilient_run.rendezvous.tcp.served import is_served_here
+from resilient_run.zygote import zygote
+
+if TYPE_CHECKING:
+    from torch.distributed import TCPStore
+
+    from resilient_run.options import Options
+    from resilient_run.workers.process import ZygoteChannel
+
+POLL_S = 0.1
+LINGER_S = 5.0
+"""The time for a value to cross the store."""
+
+
+class NodeAnswer(msgspec.Struct, frozen=True):
+    """The results of a node in the node test and in its health checks.
+
+    Attributes:
+        unfit: the health checks that exclude the node, or one of its slots.
+    """
+
+    node: str
+    result: NodeResult
+    unfit: tuple[str, ...]
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Return 0 if all nodes have passed, 1 if not, and 2 after a mistake of the user."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--json", action="store_true")
+    own, arguments = parser.parse_known_args(argv)
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    try:
+        with zygote.without_threads():
+            options = _parse(arguments)
+        from resilient_run.workers.process import ZygoteChannel
+
+        started = zygote.start(options.launch)
+        assert isinstance(started, tuple)  # nobody asks this zygote for a worker
+        with closing(ZygoteChannel(*started)) as channel:
+            return 0 if _run(options, channel, as_json=own.json) else 1
+    except ConfigError as error:
+        say(str(error))
+        return 2
+    except (OSError, RuntimeError) as error:  # torch raises the second one for its store
+        say(f"the node test has no result: {str(error).partition(os.linesep)[0]}")
+        return 1
+    except KeyboardInterrupt:
+        return 130
+
+
+def _parse(arguments: Sequence[str]) -> Options:
+    from resilient_run.options import count_devices
+
+    defaults = ["--rdzv-backend=c10d"]
+    with suppress(ValueError):  # there is no GPU
+        defaults.append(f"--nproc-per-node={max(1, count_devices('gpu'))}")
+    options = run.parse([*defaults, *arguments, __file__])
+    if options.launch.arguments:
+        raise ConfigError(f"--node-test takes no script: remove {options.launch.target}")
+    if options.rendezvous.backend != "c10d" or options.config.max_nodes < 2:
+        raise ConfigError(
+            "--node-test needs several nodes, which meet at one of them: run it under srun, or add "
+            "--nnodes N --rdzv-endpoint HOST:PORT on each node"
+        )
+    if not options.config.node_test_timeout_s:
+        raise ConfigError("--node-test needs a --node-test-timeout above 0")
+    return options
+
+
+def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
+    """Take part in the test, and return whether all nodes have passed."""
+    config = options.config
+    checks = doctor.check_node(options.checkpoint_dir, options.health_check, options.long_check)
+    unfit = [check for check in checks if check.verdict is Verdict.EXCLUDE]
+    select.select([channel.socket], [], [])
+    if (reply := channel.receive()) and isinstance(reply[0], zygote.ImportsDone) and reply[0].error:
+        raise ConfigError(reply[0].error)
+    store, serves = _open_store(options)
+
+    def gather(key: str, line: str, count: int, timeout_s: float) -> list[bytes]:
+        """Add a line to a key. On the serving node, wait for all lines, and return them."""
+        store.append(key, line + "\n")  # type: ignore[attr-defined]
+        num_lines = store.add(f"number of {key}", 1)
+        if serves and num_lines < count:
+            _wait_until(lambda: store.add(f"number of {key}", 0) >= count, timeout_s)
+        return store.get(key).splitlines() if serves else []
+
+    names = gather("names", options.node, config.max_nodes, config.rendezvous_timeout_s)
+    if serves:
+        store.set("ring", msgspec.json.encode(sorted({its.decode() for its in names})).decode())
+    ring = msgspec.json.decode(store.get("ring"), type=list[str])
+    if options.node not in ring:
+        raise TimeoutError("the other nodes have begun without this one")
+    order = ev.RunNodeTest(
+        0, node_test.rounds(ring), (store.host, store.port), config.node_test_timeout_s
+    )
+    result = asyncio.run(_test(options, channel, order, unfit)) if order.rounds else NodeResult()
+    answer = msgspec.json.encode(NodeAnswer(options.node, result, tuple(map(text_of, unfit))))
+    lines = gather("answers", answer.decode(), len(ring), order.timeout_s + LINGER_S)
+    if serves:
+        answers = [msgspec.json.decode(line, type=NodeAnswer) for line in lines]
+        rows = verdicts(ring, {its.node: its for its in answers}, config.max_nodes)
+        has_passed = all(row.verdict in (Verdict.OK, Verdict.WARN) for row in rows)
+        last_line = "all nodes have passed" if has_passed else "not all nodes have passed"
+        doctor.show(rows, last_line, as_json=as_json)
+        store.set("has passed", "yes" * has_passed)
+    has_passed = bool(store.get("has passed"))
+    with suppress(RuntimeError):  # the store ends as soon as the last node has written
+        gather("ends", "", len(lines), LINGER_S)
+    return has_passed
+
+
+def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
+    until_s = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < until_s:
+        time.sleep(POLL_S)
+
+
+def _open_store(options: Options) -> tuple[TCPStore, bool]:
+    """Return a connection to the store at the endpoint, and whether this process serves it."""
+    from torch.distributed import TCPStore
+
+    meeting, config, listening_fd = options.rendezvous, options.config, None
+    if is_served_here(meeting.host) if meeting.is_host is None else meeting.is_host:
+        has_both = socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if has_both else socket.AF_INET
+        try:  # other nodes may know this one by any of its addresses
+            listening_fd = socket.create_server(
+                ("", meeting.port), family=family, backlog=2048, dualstack_ipv6=has_both
+            ).detach()
+        except OSError as error:  # as with agents, a second one on a machine uses the first one
+            if error.errno != errno.EADDRINUSE or meeting.is_host:
+                raise ConfigError(f"cannot listen on port {meeting.port}: {error}") from None
+    serves = listening_fd is not None
+    host = options.host if serves else meeting.host
+    host = host if as_address(host) is not None else resolve(host)[0]
+    timeout = timedelta(seconds=config.rendezvous_timeout_s)
+    with without_name_servers():
+        store = TCPStore(
+            host,
+            meeting.port,
+            is_master=serves,
+            wait_for_workers=False,
+            timeout=timeout,
+            master_listen_fd=listening_fd,
+        )
+    store.set_timeout(timeout + timedelta(seconds=2 * (config.node_test_timeout_s + LINGER_S)))
+    return store, serves
+
+
+async def _test(
+    options: Options, channel: ZygoteChannel, order: ev.RunNodeTest, unfit: Sequence[Check]
+) -> NodeResult:
+    from resilient_run.agent.node_test import NodeTests
+    from resilient_run.workers.logs import Logs
+
+    answer: asyncio.Future[ev.Event] = asyncio.get_running_loop().create_future()
+    directory = Logs(options).run_directory
+    tests = NodeTests(options, channel, directory, see=answer.set_result, say=say)
+    tests.begin(order, {Slot(options.node, its.slot) for its in unfit if its.slot is not None}, {})
+    event = await answer
+    assert isinstance(event, ev.NodeTested)
+    return event.result
+
+
+def verdicts(ring: Sequence[str], answers: Mapping[str, NodeAnswer], num_nodes: int) -> list[Check]:
+    """Return one row for each node, and a further one if fewer than `num_nodes` have come."""
+    found = node_test.judge({node: its.result for node, its in answers.items()})
+    rows = []
+    for node in ring:
+        answer = answers.get(node, NodeAnswer(node, NodeResult(note="it has not answered"), ()))
+        result = answer.result
+        times = (
+            f"{its.partner}: " + ("failed" if its.problem else f"{its.time_s:.2f} s")
+            for its in result.links
+        )
+        unexplained = (its.problem for its in result.links if its.partner not in found.bad)
+        failure = next(filter(None, unexplained), "")
+        if node in found.bad or answer.unfit:
+            verdict, reason = Verdict.EXCLUDE, found.bad.get(node) or answer.unfit[0]
+        elif node not in found.good or result.problem or result.note:
+            outage = found.outage and f"many nodes fail the node test: {found.outage}"
+            reason = (
+                result.problem or outage or failure or result.note or "no partner has tested it"
+            )
+            verdict = Verdict.UNKNOWN
+        elif failure:
+            verdict, reason = Verdict.WARN, f"it has passed with one partner only: {failure}"
+        else:
+            verdict, reason = Verdict.OK, ""
+        rows.append(Check(one_line(node), one_line(", ".join(times)), verdict, one_line(reason)))
+    if len(ring) < num_nodes:
+        reading = f"{len(ring)} of {num_nodes} have come"
+        reason = "start the command on all nodes, or give a longer --rendezvous-timeout"
+        rows.append(Check("nodes", reading, Verdict.UNKNOWN, reason))
+    return rows
+
+
+if __name__ == "__main__":
+    sys.exit(main())

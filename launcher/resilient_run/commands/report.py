@@ -1,0 +1,260 @@
+"""The commands `resilient report` and `resilient status`.
+
+Each command is a function that takes the parsed arguments, prints, and returns the exit code.
+"""
+
+from __future__ import annotations
+
+import argparse
+import glob
+import json
+import os
+import socket
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import psutil
+
+from resilient.errors import ConfigError
+from resilient.stderr import one_line, printable
+from resilient_run.report.as_json import summary_to_json
+from resilient_run.report.journal import (
+    FILE_NAME,
+    MAX_LINE_BYTES,
+    UNREADABLE,
+    Journal,
+    find_journal,
+    newest_journal,
+    parse_header,
+    read_journal,
+)
+from resilient_run.report.live import page, page_data
+from resilient_run.report.metrics import curve_of
+from resilient_run.report.summary import Summary, summarize
+from resilient_run.report.text import counted, summary_text
+
+STATUS_SOCKET = "status.sock"
+STATUS_TIMEOUT_S = 3.0
+MAX_STATUS_BYTES = 16 * 2**20
+
+
+class _AgentWait(msgspec.Struct):
+    """The wait of the job. left_s: None if it has no deadline."""
+
+    text: str
+    left_s: float | None
+
+
+class _AgentStatus(msgspec.Struct):
+    """The parts of the answer of an agent that are printed. The integer keys are ranks."""
+
+    phase: str
+    generation: int
+    world_size: int
+    spares: int
+    since_s: float
+    steps: dict[int, int]
+    pids: dict[int, int]
+    states: dict[int, str]
+    last_step_s: dict[int, float | None]
+    mesh: str = ""
+    wait: _AgentWait | None = None
+    copies: dict[str, int | None] = {}
+    setbacks: dict[str, str] = {}
+    standby: dict[str, str] = {}
+
+
+def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    report = commands.add_parser(
+        "report",
+        help="show what happened in a job",
+        description="Show the faults and recoveries of a job, and the time that they have taken.",
+    )
+    report.add_argument(
+        "logdir", metavar="LOGDIR", help="the log directory of the job, or its journal"
+    )
+    report.add_argument("--json", action="store_true", help="print the figures as one JSON object")
+    report.add_argument("--metric", metavar="NAME", help="the value to plot (default: loss)")
+    report.add_argument("--html", metavar="FILE", help="write the page of the job to this file")
+    report.set_defaults(command=_report)
+    status = commands.add_parser(
+        "status",
+        help="show what a job is doing now",
+        description="Show the step, the ranks and the recoveries of a job.",
+    )
+    status.add_argument(
+        "logdir",
+        metavar="LOGDIR",
+        nargs="?",
+        help="the log directory of the job (default: your running job, or else the newest one)",
+    )
+    status.set_defaults(command=_status)
+
+
+def _report(arguments: argparse.Namespace) -> int:
+    path = find_journal(arguments.logdir)
+    journal = read_journal(path)
+    summary = summarize(journal)
+    if arguments.html:
+        curve = curve_of(path, arguments.metric or "loss")
+        if arguments.metric and not curve.points():
+            raise ConfigError(f"the job has not logged {curve.name!r}: use a name from job.log()")
+        data = {"past": page_data(summary, curve)}
+        try:
+            Path(arguments.html).write_text(page(data), encoding="utf-8")
+        except OSError as error:
+            raise ConfigError(f"cannot write {arguments.html!r}: {error.strerror}") from None
+    if arguments.json:
+        print(json.dumps(summary_to_json(summary), indent=2))
+        return 0
+    _print(arguments.logdir, summary, None if summary.outcome else _ask(path))
+    return 0
+
+
+def _status(arguments: argparse.Namespace) -> int:
+    running = [] if arguments.logdir else sorted(set(running_jobs()))
+    if len(running) > 1:  # the user may want to kill a process, which must be of the right job
+        print(printable(_table_of(running)), flush=True)
+        raise ConfigError(f"{len(running)} jobs are running: name one of these directories")
+    path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal(running)
+    summary, now = summarize(read_journal(path)), _ask(path)
+    if now is not None:
+        print(printable(_now_text(now)))
+    elif summary.outcome is None and not _has_only_followed(summary.journal):
+        print("no agent answers: the job was killed")
+    _print(arguments.logdir, summary, now)
+    return 0
+
+
+def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> None:
+    """Print the report. For a running job, add its copies and what each fault would cost."""
+    journal, lines = summary.journal, []
+    if _has_only_followed(journal):
+        print("this node has not led the job: the log directory of the leader has the report")
+        return
+    if now is not None:
+        summary = summarize(journal, journal.header.now_s + now.since_s)
+        # The journal has only the steps after which something has happened.
+        summary = replace(summary, num_steps=max([summary.num_steps, *now.steps.values()]))
+        if now.copies and not summary.outcome:
+            # The agent knows newer copies than the journal.
+            summary = replace(summary, persisted_step=None, bucket_step=None)
+            copies = [f"{place} {step}" for place, step in now.copies.items() if step is not None]
+            lines.append(f"newest step in each copy: {', '.join(copies) or 'none'}")
+            lines += [f"  if {fault}: {text}" for fault, text in now.setbacks.items()]
+    print(printable("\n".join([summary_text(summary), *lines])))
+    if journal.path != logdir:  # the newest journal in this directory
+        print(f"journal: {journal.path}")
+
+
+def _has_only_followed(journal: Journal) -> bool:
+    """Return whether the journal is that of one of several nodes, which has decided nothing."""
+    return journal.header.config.max_nodes > 1 and not any(its.phase for its in journal.records)
+
+
+def _now_text(now: _AgentStatus) -> str:
+    """Return the answer of the agent, with a line for each rank."""
+    phase = now.phase.replace("forming", "starting")
+    waits = [_wait_text(now.wait)] if now.wait else []
+    waits += [f"node {node} has no rank: {text}" for node, text in now.standby.items()]
+    if now.generation == -1:
+        return "\n".join([f"now: {phase}, no rank has started yet", *waits])
+    sizes = f"{counted(now.world_size, 'rank')}, {counted(now.spares, 'spare')}"
+    lines = [f"now: {phase}, {sizes}", *waits]
+    if now.mesh:
+        lines[0] += f"; {now.mesh}"
+    for rank, step in sorted(now.steps.items()):
+        lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now.pids.get(rank)}")
+        if state := now.states.get(rank):
+            lines[-1] += f", {state}"
+        if (age_s := now.last_step_s.get(rank) or 0) >= 1:
+            lines[-1] += f", last step {age_s:.0f} s ago"
+    return "\n".join(lines)
+
+
+def _wait_text(wait: _AgentWait) -> str:
+    """Return a text like "waiting until 12:04:10 for node b, which may hold step 812"."""
+    if wait.left_s is None:
+        return f"waiting for {wait.text}"
+    until = time.strftime("%H:%M:%S", time.localtime(time.time() + wait.left_s))
+    return f"waiting until {until} for {wait.text}"
+
+
+def _table_of(directories: list[str]) -> str:
+    """Return a table with a row for each running job."""
+    rows = [("script", "step", "ranks", "phase", "directory")]
+    for directory in directories:
+        path, script, cells = os.path.join(directory, FILE_NAME), "?", ("?", "?", "?")
+        with suppress(ConfigError, OSError), open(path, "rb") as file:
+            script = one_line(parse_header(file.readline(MAX_LINE_BYTES), path).script)
+        if (now := _ask(path)) is not None:
+            step = max(now.steps.values(), default=0)
+            cells = str(step), str(now.world_size), now.phase.replace("forming", "starting")
+        rows.append((script, *cells, directory))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+
+
+def _newest_default_journal(running: list[str]) -> str:
+    """Return the journal of this user's running job, or else the newest one.
+
+    A job that has ended is found if its log directory is the default one, or in the working
+    directory.
+
+    Raises:
+        ConfigError: no job was found.
+    """
+    pattern, owners = os.path.join(tempfile.gettempdir(), "torchelastic_*", "*"), {os.getuid()}
+    found = newest_journal(running, owners) or newest_journal(
+        [*glob.glob(pattern), *glob.glob("*/*/")], owners
+    )
+    if found is None:
+        raise ConfigError("you have started no job that can be found here: name the log directory")
+    return found
+
+
+def running_jobs() -> list[str]:
+    """Return the directories of the journals that processes of this user are writing."""
+    found = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError):
+            if process.uids().real == os.getuid():
+                paths = [Path(file.path) for file in process.open_files() if file.mode != "r"]
+                found += [str(path.parent) for path in paths if path.name == FILE_NAME]
+    return found
+
+
+@contextmanager
+def connect(directory: str, name: str, timeout_s: float | None) -> Iterator[socket.socket]:
+    """Connect to a socket of the agent with this run directory. Raise OSError if none listens."""
+    # The path of a socket has at most 107 bytes. A path with a descriptor is short.
+    fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client:
+            client.settimeout(timeout_s)
+            client.connect(f"/proc/self/fd/{fd}/{name}")
+            yield client
+    finally:
+        os.close(fd)
+
+
+def _ask(journal: str) -> _AgentStatus | None:
+    """Ask the agent that writes this journal for the state of the job. None: no agent answers."""
+    deadline_s = time.monotonic() + STATUS_TIMEOUT_S
+    try:
+        with connect(os.path.dirname(journal) or ".", STATUS_SOCKET, STATUS_TIMEOUT_S) as client:
+            received = b""
+            while len(received) < MAX_STATUS_BYTES:
+                client.settimeout(max(deadline_s - time.monotonic(), 0))  # 0: it does not wait
+                chunk = client.recv(65536)
+                if not chunk:
+                    break
+                received += chunk
+        return msgspec.json.decode(received, type=_AgentStatus)
+    except (OSError, msgspec.DecodeError, *UNREADABLE):
+        return None

@@ -1,0 +1,430 @@
+"""The command `resilient-run`, which turns the command line and the environment into `Options`.
+
+`resilient-run` uses the parser of the installed torchrun, so every option means the same there. All
+options are checked before the first process starts. A mistake of the user ends the command with one
+line and exit code 2.
+
+The order of the calls in `main` matters. The zygote is forked after the options are known, and
+while the process has no other thread. In each new worker, this call returns again. The
+modules that import torch are imported late, because `main` prepares this import.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import difflib
+import gc
+import os
+import re
+import shutil
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Collection, Sequence
+from dataclasses import fields, replace
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from resilient.errors import ConfigError
+from resilient.patches import around, patch
+from resilient.protocol import injections
+from resilient.protocol.model import START_S, Config, Outcome
+from resilient.protocol.startup import Handover
+from resilient.stderr import one_line, write
+from resilient.torch_private.names import check_torch
+from resilient_run import slurm
+from resilient_run.decisions.cluster.hang_detector import Limits
+from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.health import custom_checks, machine_file
+from resilient_run.health.link_verdicts import retry_s
+from resilient_run.network import addresses
+from resilient_run.network.names import NodeName
+from resilient_run.waits import Reminder
+from resilient_run.workers.diagnostics import write_error_file
+from resilient_run.zygote import scratch, zygote
+
+if TYPE_CHECKING:
+    from resilient_run.options import Options
+
+DEFAULT_GRACE_S = 30.0
+
+
+class _UnfitNode(ConfigError):
+    """This node cannot begin, but the same command line may work on the other nodes."""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Return the exit code. In a worker, this is the exit code of the user's script."""
+    if os.getpid() == 1:
+        # The kernel drops a signal to process 1 that has no handler, and the imports take seconds.
+        signal.signal(signal.SIGTERM, lambda signum, frame: os._exit(128 + signum))
+    if caller := os.environ.pop("RESILIENT_CALLER", ""):  # `resilient.launch` waits for this agent
+        zygote.die_with_parent(int(caller), signal.SIGTERM)
+    _open_missing_streams()
+    arguments = list(sys.argv[1:] if argv is None else argv)
+    # Torch reads this when it is imported. Otherwise it prints pages of C++ stacks at each abort.
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+    # Imports create a million objects and no garbage, and garbage collection takes a fifth of their
+    # time. The zygote and the agent enable it again after their imports.
+    gc.disable()
+    try:
+        what = "the import of torch, and the devices and files that the options name"
+        reminder = Reminder(what, lambda line: write(f"resilient-run: {line}"))
+        with contextlib.closing(reminder), zygote.without_threads():
+            options = parse(arguments)
+    except BaseException as error:
+        gc.enable()
+        if isinstance(error, ConfigError):
+            return _fail(error)
+        raise
+    from resilient_run.zygote import bootstrap
+
+    started = zygote.start(options.launch)
+    if isinstance(started, Handover):
+        return bootstrap.run(options.launch, started)
+    return _run_agent(options, *started)
+
+
+def _open_missing_streams() -> None:
+    """Open missing standard streams on /dev/null, for example after `2>&-`.
+
+    Otherwise the next files and sockets get their numbers, and workers write into them.
+    """
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
+        if getattr(sys, name) is None:
+            nowhere = os.open(os.devnull, os.O_RDWR)
+            if nowhere != fd:
+                os.dup2(nowhere, fd)
+                os.close(nowhere)
+            os.set_inheritable(fd, True)
+            stream = open(fd, "w" if fd else "r", closefd=False)
+            setattr(sys, name, stream)
+            setattr(sys, f"__{name}__", stream)
+
+
+def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
+    from resilient_run.agent.loop import Agent
+    from resilient_run.workers.process import ZygoteChannel
+
+    gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
+    gc.enable()
+    try:
+        agent = Agent(options, ZygoteChannel(zygote_pid, channel))
+        code = agent.run()
+        if agent.has_seen_end:
+            slurm.tell_machine_file(options.machine_file)
+            slurm.tell_end(code, was_stopped=agent.was_stopped)
+        return code
+    except ConfigError as error:
+        return _fail(error)
+    except Exception:
+        write(traceback.format_exc().rstrip())
+        write("resilient-run: error: this is a bug in resilient-run. Please report the traceback")
+        has_peers = options.rendezvous.has_peers  # they continue without this node
+        return EXIT_CODES[Outcome.NODE_LOST if has_peers else Outcome.UNRECOVERABLE]
+
+
+def _fail(error: ConfigError) -> int:
+    write(f"resilient-run: error: {one_line(str(error))}")  # a part may come from another node
+    error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
+    if error_file:
+        write_error_file(error_file, str(error))
+    return EXIT_CODES[Outcome.UNFIT if isinstance(error, _UnfitNode) else Outcome.MISCONFIGURED]
+
+
+# ---------------------------------------------------------------- the parser
+
+
+def make_parser(*, shows_all: bool = False) -> argparse.ArgumentParser:
+    """Return the parser of torchrun with all options of the table. Its errors have one line."""
+    from torch.distributed.run import get_args_parser
+
+    from resilient_run.options import OPTIONS, help_text
+
+    parser = get_args_parser()
+    parser.add_argument("--help-all", action="help")
+    patch(parser, "format_help", lambda _: lambda: help_text(shows_all))
+    patch(parser, "error", lambda _: _one_line_error)
+    # argparse refuses an ambiguous abbreviation even among the arguments of the script, such as
+    # `train.py --checkpoint a.pt`. It accepts unknown options there, so treat it as one of these.
+    unique = around(lambda matches, text: matches(text) if len(matches(text)) == 1 else [])
+    patch(parser, "_get_option_tuples", unique)
+    for option in OPTIONS:
+        if option.name not in parser._option_string_actions:
+            option.add_to(parser)
+        elif option.default is not None and f"PET_{option.attribute.upper()}" not in os.environ:
+            parser.set_defaults(**{option.attribute: option.default})
+    return parser
+
+
+def _one_line_error(message: str) -> NoReturn:
+    raise ConfigError(f"{message} (resilient-run --help-all lists the options)")
+
+
+def _refuse_unknown(name: str, known: Collection[str]) -> NoReturn:
+    matches = [option for option in known if option.startswith(name)]
+    if matches:
+        raise ConfigError(f"the option {name} is ambiguous: write {' or '.join(matches)}")
+    close = difflib.get_close_matches(name, known, n=1)
+    hint = f"; did you mean {close[0]}?" if close else ""
+    raise ConfigError(
+        f"unknown option {name}{hint} (resilient-run --help-all lists the options; those of the "
+        "script come after its name)"
+    )
+
+
+# ---------------------------------------------------------------- from arguments to options
+
+
+def parse(arguments: Sequence[str]) -> Options:
+    """Return the command line as `Options`, and set OMP_NUM_THREADS as torchrun does.
+
+    Raises:
+        ConfigError: the command line, the environment or the script has a mistake.
+        SystemExit: the command line has --help or --help-all.
+    """
+    check_torch()
+    from resilient_run.options import read_values
+
+    parser = make_parser(shows_all="--help-all" in arguments)
+    parser.set_defaults(nnodes=os.environ.get("PET_NNODES", ""))  # "" means that it is missing
+    args, unknown = parser.parse_known_args(list(arguments))
+    if unknown:
+        _refuse_unknown(unknown[0].partition("=")[0], parser._option_string_actions)
+    if args.shutdown_timeout is None:
+        args.shutdown_timeout = _default_grace_s()
+    has_nnodes = bool(args.nnodes)
+    read_values(args)
+    slurm.complete_options(args, os.environ, has_nnodes=has_nnodes)
+    options = _make_options(args)
+    if options.num_slots > 1 and "OMP_NUM_THREADS" not in os.environ:
+        os.environ["OMP_NUM_THREADS"] = "1"
+        write(
+            "resilient-run: OMP_NUM_THREADS is not set: it is 1 for each of the "
+            f"{options.num_slots} workers, so that they do not overload the machine"
+        )
+    return options
+
+
+def _make_options(args: argparse.Namespace) -> Options:
+    from resilient_run import rendezvous_options
+    from resilient_run.options import Options, job_spec
+
+    # Removed, so that workers do not inherit it: scripts often log their whole environment.
+    rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
+    _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
+    if args.log_dir != os.devnull:
+        _check_writable("--log-dir", args.log_dir, rendezvous.has_peers)
+    hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
+    times = rendezvous_options.times(args.rdzv_conf or {}) | {"lease_s": float(rendezvous.ttl_s)}
+    config = _make_config(args, times, hang_timeout_s)
+    spec = job_spec(args) | rendezvous_options.job_settings(config)
+    launch = _make_launch(args)
+    _check_ranks(args, args.nproc_per_node * config.max_nodes)
+    for what in args.health_check:
+        custom_checks.refuse(what)
+    for what in args.long_check:
+        custom_checks.refuse(what, "--long-check")
+    host, interface = _own_address(args, rendezvous.endpoints)
+    held = NodeName(rendezvous.run_id) if rendezvous.has_peers else None
+    # With c10d, the rendezvous itself may listen on --master-port.
+    args.master_port = 0 if rendezvous.backend == "c10d" else args.master_port or 0
+    if not args.log_line_prefix_template:
+        args.log_line_prefix_template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
+    args.machine_file = _machine_file(args)
+    return Options(
+        **{one.name: getattr(args, one.name) for one in fields(Options) if one.name in args},
+        launch=launch,
+        config=config,
+        num_slots=args.nproc_per_node,
+        signals=_parse_signals(args.signals_to_handle),
+        logs=_make_logs_specs(args),
+        limits=Limits(
+            hang_timeout_s=hang_timeout_s,
+            first_step_timeout_s=args.first_step_timeout,
+            is_off=args.hang_timeout == "off",
+            link_retry_s=retry_s(os.environ) if config.max_nodes > 1 else 0.0,
+        ),
+        run_id=rendezvous.run_id,
+        node=held.name if held is not None else socket.gethostname() or "localhost",
+        machine="" if args.inject else _machine_name(),  # a practice must leave no record
+        held_name=held,
+        host=host,
+        ports=args.port_range,
+        interface=interface,
+        rendezvous=replace(rendezvous, spec=spec),
+        injections=tuple(args.inject),
+        error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
+    )
+
+
+def _machine_name() -> str:
+    """Return the name of this machine for the scheduler. Slurm may know it by another name than
+    its host name, and the host name in a pod is that of the pod."""
+    given = os.environ.get("RESILIENT_MACHINE", "")
+    if given and not re.fullmatch(machine_file.NAME, given):
+        raise ConfigError(f"RESILIENT_MACHINE={given}: must have the form of a host name")
+    return given or os.environ.get("SLURMD_NODENAME") or socket.gethostname()
+
+
+def _machine_file(args: argparse.Namespace) -> str:
+    """Return the absolute path of the machine file, or "" if there is none."""
+    if not args.machine_file and args.log_dir and args.log_dir != os.devnull:
+        return os.path.abspath(os.path.join(args.log_dir, machine_file.FILE_NAME))
+    if args.machine_file in ("", os.devnull):
+        return ""
+    if os.path.exists(args.machine_file) and not os.path.isfile(args.machine_file):
+        raise ConfigError(f"--machine-file {args.machine_file}: must be a file")
+    return os.path.abspath(args.machine_file)
+
+
+def _make_config(
+    args: argparse.Namespace, times: dict[str, Any], hang_timeout_s: float | None
+) -> Config:
+    min_nodes, max_nodes = map(int, args.nnodes.split(":"))
+    start_timeout_s = args.start_timeout
+    if hang_timeout_s is not None:
+        times = {**times, "last_source_timeout_s": hang_timeout_s}
+        start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
+    config = Config(
+        min_world_size=args.min_world_size,
+        num_spares=args.spares,
+        replace=args.replace == "yes",
+        max_restarts=args.max_restarts,
+        interrupt_timeout_s=args.interrupt_timeout,
+        kill_timeout_s=args.kill_timeout,
+        start_timeout_s=start_timeout_s,
+        rendezvous_timeout_s=args.rendezvous_timeout,
+        grace_s=args.shutdown_timeout or 0.001,  # as with torchrun, 0 kills the workers at once
+        persists=bool(args.checkpoint_dir),
+        makes_copies=args.memory_checkpoint_every != 0 or args.checkpoint_every > 0,
+        last_write_timeout_s=args.last_write_timeout,
+        node_test_timeout_s=args.node_test_timeout,
+        min_nodes=min_nodes,
+        max_nodes=max_nodes,
+        **times,
+    )
+    config.check()
+    return config
+
+
+def _default_grace_s() -> float:
+    text = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", DEFAULT_GRACE_S)
+    with contextlib.suppress(ValueError):
+        return float(text)
+    raise ConfigError(f"TORCH_ELASTIC_SHUTDOWN_TIMEOUT={text}: must be a number of seconds")
+
+
+def _check_ranks(args: argparse.Namespace, num_ranks: int) -> None:
+    """Refuse options that need more ranks than the job can have."""
+    if (args.min_world_size or 1) > num_ranks:
+        raise ConfigError(
+            f"--min-world-size {args.min_world_size} is more than the {num_ranks} ranks that "
+            "--nproc-per-node and --nnodes give"
+        )
+    if len(args.inject) > injections.MAX_INJECTIONS:
+        raise ConfigError(
+            f"--inject is given {len(args.inject)} times: {injections.MAX_INJECTIONS} at most"
+        )
+    for fault in args.inject:
+        if (injections.parse(fault).rank or 0) >= num_ranks:
+            raise ConfigError(f"--inject {fault}: the highest rank is {num_ranks - 1}")
+
+
+def _own_address(args: argparse.Namespace, endpoints: Sequence[str]) -> tuple[str, str]:
+    """Return the address of this node and its network interface."""
+    if endpoints:
+        host = addresses.own_address(endpoints, args.local_addr)
+        return host, addresses.interface_of(host)
+    host = args.local_addr or addresses.LOOPBACK
+    if host in (addresses.LOOPBACK, "localhost"):
+        return host, "lo"
+    return host, addresses.interface_of(host) if args.port_range else ""
+
+
+def _make_launch(args: argparse.Namespace) -> zygote.Launch:
+    target = args.training_script
+    kind = "command" if args.no_python else "module" if args.module else "script"
+    if kind == "command":
+        if shutil.which(target) is None:
+            raise ConfigError(f"there is no command {target!r} that can be executed")
+    elif kind == "module":
+        _check_module(target)
+    elif not os.path.exists(target):
+        raise ConfigError(f"there is no script {target!r} (in {os.getcwd()})")
+    elif os.path.isfile(target) and not os.access(target, os.R_OK):
+        raise ConfigError(f"the script {target!r} cannot be read")
+    elif os.path.isdir(target) and not os.path.exists(os.path.join(target, "__main__.py")):
+        raise ConfigError(f"{target!r} is a directory without a __main__.py: give a script")
+    method = "fork" if args.start_method == "forkserver" else args.start_method
+    python = os.environ.get("PYTHON_EXEC")
+    if python and kind != "command":
+        method = "spawn"  # this process cannot fork another interpreter
+    return zygote.Launch(
+        kind=kind,
+        target=target,
+        arguments=tuple(args.training_script_args),
+        start_method=method,
+        python=python or sys.executable,
+        preload=tuple(args.preload),
+        numa_binding=args.numa_binding or "",
+        scratch=scratch.new_path(),
+    )
+
+
+def _check_module(name: str) -> None:
+    from resilient_run.zygote.bootstrap import find_main_spec
+
+    sys.path.insert(0, os.getcwd())
+    try:
+        find_main_spec(name)
+    except (ImportError, ValueError, AttributeError):
+        raise ConfigError(f"there is no module {name!r} that python -m could run") from None
+    finally:
+        sys.path.pop(0)
+
+
+def _parse_signals(text: str) -> tuple[int, ...]:
+    numbers = []
+    for name in filter(None, (part.strip() for part in text.split(","))):
+        number = getattr(signal, name, None)
+        if not isinstance(number, signal.Signals):
+            raise ConfigError(f"--signals-to-handle {text}: there is no signal {name!r}")
+        if number in (signal.SIGKILL, signal.SIGSTOP):
+            raise ConfigError(f"--signals-to-handle {text}: {name} cannot be handled")
+        if number not in (signal.SIGUSR1, signal.SIGUSR2):  # the agent always forwards these
+            numbers.append(int(number))
+    return tuple(dict.fromkeys(numbers))
+
+
+def _check_writable(option: str, directory: str | None, has_peers: bool) -> None:
+    """Check that the workers can create the directory and write to it."""
+    if not directory:
+        return
+    place = os.path.abspath(directory)
+    while not os.path.lexists(place):
+        place = os.path.dirname(place)
+    if not os.path.isdir(place):
+        raise ConfigError(f"{option} {directory}: {place} is not a directory")
+    if not os.access(place, os.W_OK | os.X_OK):  # perhaps only the mount of this node is broken
+        kind = _UnfitNode if has_peers else ConfigError
+        raise kind(f"{option} {directory}: {place} cannot be written to")
+
+
+def _make_logs_specs(args: argparse.Namespace) -> Any:
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+
+    try:
+        return (args.logs_specs or DefaultLogsSpecs)(
+            log_dir=args.log_dir,
+            redirects=args.redirects,
+            tee=args.tee,
+            local_ranks_filter=args.local_ranks_filter,
+        )
+    except OSError as error:
+        raise ConfigError(f"--log-dir {args.log_dir}: {error.strerror or error}") from None
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,177 @@
+"""The `resilient` command. It checks scripts, and reads the files of jobs.
+
+    resilient check SCRIPT [ARGS]   test whether a script trains the same model with faults
+    resilient report LOGDIR         show the faults and recoveries of a job, and the time lost
+    resilient status [LOGDIR]       the same for a running job, with the step of each rank
+    resilient drain NODE [LOGDIR]   take a node out of a running job, without losing a step
+    resilient plan --nodes N        estimate what failures will cost a job, and how to set it up
+    resilient doctor                check whether this node can train, and say what to do if not
+    resilient doctor --node-test    the same for several nodes, with the links between them
+    resilient excluded FILE         print the machines that the next start should avoid
+    resilient checkpoints DIR       list the checkpoints in a directory, and check them
+    resilient export CHECKPOINT OUT write the trained module to a .safetensors or .pt file
+
+The exit code is 0, or 1 if a run differs, if a checkpoint is damaged, if the node should not train,
+or if it cannot leave. It is 2 after a mistake of the user, which one line describes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import importlib.metadata
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from resilient.errors import ConfigError
+from resilient.state.places.checkpoint_files import (
+    UNFINISHED,
+    CheckpointSummary,
+    check_files,
+    summaries,
+)
+from resilient.stderr import printable, say
+from resilient_run.commands import doctor, drain, plan, report
+from resilient_run.commands.check import command as check_command
+from resilient_run.health import machine_file
+
+INTERRUPTED = 130  # the exit code of shells after Ctrl-C
+_CHECKPOINT_ROW = "{:>10}  {:>8}  {:>10}  {:>5}  {}"
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run a command, and return the exit code."""
+    arguments = _parser().parse_args(argv)
+    command: Callable[[argparse.Namespace], int] = arguments.command
+    code = 0
+    try:
+        code = command(arguments)
+        sys.stdout.flush()
+    except ConfigError as error:
+        say(str(error))
+        return 2
+    except BrokenPipeError:  # `resilient report ... | head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    return code
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="resilient", description="Checks scripts, and reports on the jobs of resilient-run."
+    )
+    parser.add_argument("--version", action="version", version=f"resilient {_version()}")
+    commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    check_command.add_commands(commands)
+    report.add_commands(commands)
+    drain.add_commands(commands)
+    plan.add_commands(commands)
+    doctor.add_commands(commands)
+    machine_file.add_commands(commands)
+    checkpoints = commands.add_parser(
+        "checkpoints",
+        help="list the checkpoints in a directory, and check them",
+        description="List the checkpoints in a directory, newest first.",
+        epilog="Exit code: 0 if there are checkpoints; 1 if --verify finds a damaged one; 2 if "
+        "there is no checkpoint, or if the command line is wrong.",
+    )
+    checkpoints.add_argument("directory", metavar="DIR", help="the --checkpoint-dir of a job")
+    checkpoints.add_argument(
+        "--verify", action="store_true", help="read every byte, and compare the checksums"
+    )
+    checkpoints.add_argument("--json", action="store_true", help="print a JSON list")
+    checkpoints.set_defaults(command=_checkpoints)
+    export = commands.add_parser(
+        "export",
+        help="write the trained module, or another protected object, to a .safetensors or .pt file",
+        description="Write a protected object in a checkpoint to one file, which its "
+        "load_state_dict() accepts. By default, this is the only module.",
+    )
+    export.add_argument(
+        "checkpoint",
+        metavar="CHECKPOINT",
+        help="a --checkpoint-dir, of which the newest step is used, or a step-* directory in it",
+    )
+    export.add_argument("out", metavar="OUT", help="a .safetensors, .pt or .pth file")
+    export.add_argument(
+        "--object",
+        default="",
+        metavar="NAME",
+        help="the name that the object has in job.protect(); needed unless it is the only module",
+    )
+    export.set_defaults(command=_export)
+    return parser
+
+
+def _checkpoints(arguments: argparse.Namespace) -> int:
+    if "://" in arguments.directory:
+        raise ConfigError(
+            "this command cannot read a URL: give the --checkpoint-dir of the job. A job checks "
+            "the copy in object storage when it downloads this copy"
+        )
+    check: Callable[[Path], object] = check_files
+    if arguments.verify:
+        from resilient.state.places.checkpoint_reader import check  # imports torch
+
+    found: list[CheckpointSummary] = []
+    for summary in summaries(arguments.directory, check):
+        if not arguments.json:
+            if not found:
+                print(_CHECKPOINT_ROW.format("step", "age", "size", "ranks", "state"))
+            row = _CHECKPOINT_ROW.format(
+                summary.step,
+                _age_text(time.time() - summary.written_unix_s),
+                "?" if summary.num_bytes is None else _size_text(summary.num_bytes),
+                "?" if summary.num_ranks is None else summary.num_ranks,
+                summary.problem or "complete",
+            )
+            print(printable(row), flush=True)  # to read the next one can take minutes
+        found.append(summary)
+    if not found:
+        raise ConfigError(
+            f"{arguments.directory!r} has no checkpoint: give the --checkpoint-dir of a job. This "
+            "command cannot read the copies of --checkpoint-copy-to"
+        )
+    if arguments.json:
+        print(json.dumps([dataclasses.asdict(summary) for summary in found], indent=1))
+    elif not arguments.verify:
+        print("Only the sizes of the files were checked. --verify also checks their contents.")
+    is_damaged = any(summary.problem not in ("", UNFINISHED) for summary in found)
+    return 1 if arguments.verify and is_damaged else 0
+
+
+def _age_text(seconds: float) -> str:
+    for unit, length_s in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length_s:
+            return f"{seconds // length_s:.0f} {unit}"
+    return f"{max(seconds, 0):.0f} s"
+
+
+def _size_text(num_bytes: int) -> str:
+    for unit, length in (("GiB", 2**30), ("MiB", 2**20)):
+        if num_bytes >= length:
+            return f"{num_bytes / length:.1f} {unit}"
+    return f"{num_bytes / 1024:.1f} KiB"
+
+
+def _export(arguments: argparse.Namespace) -> int:
+    from resilient_run.commands.export import export  # the other commands do not need torch
+
+    print(export(arguments.checkpoint, arguments.out, arguments.object))
+    return 0
+
+
+def _version() -> str:
+    try:
+        return importlib.metadata.version("resilient-run")
+    except importlib.metadata.PackageNotFoundError:
+        return "of a source tree that is not installed"
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,310 @@
+"""A mutable draft of one decision: the state so far, the effects so far, and the reasons.
+
+The state of the job is frozen, but a decision changes it several times. So the handlers and
+transitions of one step write into the same `DecisionDraft`, and the coordinator returns its result.
+`DecisionDraft` contains no rules. What concerns many ranks is done with sets of ranks, so that it
+is fast in a large world. A single worker is looked up by name, whether it has a rank or not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.events import Effect
+from resilient.protocol.model import (
+    Fault,
+    FaultKind,
+    Member,
+    Phase,
+    Slot,
+    StateCopy,
+    Status,
+    Wait,
+    WaitKind,
+    Worker,
+)
+from resilient.protocol.ranks import Ranks, bit, from_ranks, has, iterate
+from resilient_run.decisions.state import JobState, Roster, WorkerState
+
+_Value = TypeVar("_Value")
+
+
+class DecisionDraft:
+    """The draft of one decision."""
+
+    def __init__(self, state: JobState, now_s: float) -> None:
+        self.state = state
+        self.now_s = now_s
+        self.effects: list[Effect] = []
+        self.reasons: list[str] = []
+        self.noted: list[Fault] = []
+        # The copy of state.unranked that this step may change.
+        self._unranked: dict[Worker, WorkerState] | None = None
+
+    def set(self, **changes: Any) -> None:
+        """Change these fields of the state."""
+        self.state = replace(self.state, **changes)
+
+    def set_generation(self, **changes: Any) -> None:
+        self.set(generation=replace(self.state.generation, **changes))
+
+    def set_recovery(self, **changes: Any) -> None:
+        self.set(recovery=replace(self.state.recovery, **changes))
+
+    def set_ending(self, **changes: Any) -> None:
+        assert self.state.ending is not None
+        self.set(ending=replace(self.state.ending, **changes))
+
+    def do(self, *effects: Effect) -> None:
+        """Add effects, which the agents carry out in this order."""
+        self.effects.extend(effects)
+
+    def why(self, reason: str) -> None:
+        """Add a reason for people."""
+        self.reasons.append(reason)
+
+    def enter(self, phase: Phase) -> None:
+        """Enter a phase. This ends the wait of the last one."""
+        self.set(phase=phase, wait=None)
+
+    def wait(self, kind: WaitKind, text: str, timeout_s: float | None) -> None:
+        """Begin a wait, which may take this long. For the arguments, see `Wait`."""
+        self.set(wait=Wait(kind, text, None if timeout_s is None else self.now_s + timeout_s))
+        self.limit_wait()
+
+    def limit_wait(self) -> None:
+        """Let the wait end with the grace period of a drain at the latest, whatever the phase."""
+        wait, drain = self.state.wait, self.state.drain
+        if wait and wait.until_s is not None and drain and self.now_s < drain.by_s:
+            self.set(wait=replace(wait, until_s=min(wait.until_s, drain.by_s)))
+
+    @property
+    def expired(self) -> bool:
+        """Whether the time limit of the wait has passed."""
+        return self.state.deadline_s is not None and self.now_s >= self.state.deadline_s
+
+    @property
+    def drain_is_over(self) -> bool:
+        """Whether a drain was requested and its grace period has passed. Then only SIGKILL is
+        used."""
+        return self.state.drain is not None and self.now_s >= self.state.drain.by_s
+
+    # ---------------------------------------------------------------- members, as sets of ranks
+
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> None:
+        """Set the status of these ranks, and the copies of the state that they have."""
+        self.set(roster=self.state.roster.put(ranks, status, state_copies))
+
+    def inside(self) -> Ranks:
+        """Return the living ranks that have not left the current generation."""
+        return self.state.roster.inside & ~self.state.roster.killed
+
+    def bits(self, workers: Iterable[Worker]) -> Ranks:
+        """Return the ranks of these workers. Workers without a rank are left out."""
+        ranks = (self.state.rank_of(worker) for worker in workers)
+        return from_ranks([rank for rank in ranks if rank is not None])
+
+    # ---------------------------------------------------------------- workers, by name
+
+    def member(self, worker: Worker) -> Member | None:
+        """Return the member that this worker is in the plan, or None."""
+        plan, rank = self.state.plan, self.state.rank_of(worker)
+        return None if plan is None or rank is None else plan.members[rank]
+
+    def living(self, *statuses: Status) -> list[Worker]:
+        """Return the workers that were not killed, ascending. Only those with one of these
+        statuses, if any are given."""
+        roster = self.state.roster
+        ranks = 0
+        for status in statuses or Status:
+            ranks |= roster.of(status)
+        unranked = [
+            worker
+            for worker, known in self.state.unranked.items()
+            if not known.killed and (not statuses or known.status in statuses)
+        ]
+        return sorted([*self.state.workers_of(ranks & ~roster.killed), *unranked])
+
+    def change(self, worker: Worker, **changes: Any) -> None:
+        """Change what is known of a worker. If it has a rank, this can be its status and its
+        copies."""
+        rank = self.state.rank_of(worker)
+        if rank is None:
+            unranked = self.own_unranked()
+            unranked[worker] = replace(unranked[worker], **changes)
+        else:
+            status = changes.pop("status")
+            self.put(bit(rank), status, **changes)
+
+    def drop(self, workers: Iterable[Worker]) -> None:
+        """Remove these workers, because their processes have ended."""
+        ranks = []
+        for worker in workers:
+            rank = self.state.rank_of(worker)
+            if rank is not None:
+                ranks.append(rank)
+            elif worker in self.state.unranked:
+                del self.own_unranked()[worker]
+        if ranks:
+            self.set(roster=self.state.roster.without(from_ranks(ranks)))
+
+    def drop_all(self) -> None:
+        """Remove all workers. The ranks on lost nodes remain known."""
+        self.set(roster=Roster(lost=self.state.roster.lost), unranked={})
+
+    def own_unranked(self) -> dict[Worker, WorkerState]:
+        """Return the workers without a rank, as a dictionary that may be changed. It is copied once
+        in a step."""
+        if self._unranked is None or self._unranked is not self.state.unranked:
+            self._unranked = dict(self.state.unranked)
+            self.set(unranked=self._unranked)
+        return self._unranked
+
+    def launch(self, slot: Slot | None, node: str) -> None:
+        """Start a worker for this slot; None: start a spare."""
+        worker = Worker(node, self.state.next_number)
+        self.own_unranked()[worker] = WorkerState(slot=slot)
+        self.set(next_number=worker.number + 1)
+        self.do(ev.StartWorker(worker, slot, self.state.num_restarts))
+
+    def kill_ranks(self, ranks: Ranks, reason: str) -> None:
+        """Kill the workers with these ranks, except those that were killed already."""
+        fresh = ranks & ~self.state.roster.killed
+        self.do(*(ev.KillWorker(worker, reason) for worker in self.state.workers_of(fresh)))
+        self._killed(fresh)
+
+    def kill(self, workers: Iterable[Worker], reason: str, after_s: float = 0.0) -> None:
+        """Kill these workers in this order, except those that were killed already.
+
+        Args:
+            after_s: see events.KillWorker.
+        """
+        roster = self.state.roster
+        ranks = []
+        for worker in workers:
+            rank = self.state.rank_of(worker)
+            if rank is None:
+                unranked = self.own_unranked()
+                if unranked[worker].killed:
+                    continue
+                unranked[worker] = replace(unranked[worker], killed=True)
+            elif has(roster.killed, rank):
+                continue
+            else:
+                ranks.append(rank)
+            self.do(ev.KillWorker(worker, reason, after_s))
+        self._killed(from_ranks(ranks), after_s)
+
+    def _killed(self, ranks: Ranks, after_s: float = 0.0) -> None:
+        """Note that these ranks were killed, and when their processes must have ended."""
+        if ranks:
+            roster, by_s = self.state.roster, self.state.generation.killed_by_s
+            gone_by_s = self.now_s + after_s + self.state.config.kill_timeout_s
+            self.set(roster=replace(roster, killed=roster.killed | ranks))
+            self.set_generation(killed_by_s=max(by_s, gone_by_s))
+
+    @property
+    def anyone(self) -> bool:
+        """Whether any process is left."""
+        return bool(self.state.roster.alive or self.state.unranked)
+
+    @property
+    def anyone_living(self) -> bool:
+        """Whether any process is left that was not killed."""
+        roster = self.state.roster
+        return bool(roster.alive & ~roster.killed) or any(
+            not known.killed for known in self.state.unranked.values()
+        )
+
+    # ---------------------------------------------------------------- faults and knowledge
+
+    def usable(self, state_copies: Iterable[StateCopy], generation: int) -> tuple[StateCopy, ...]:
+        """Return the copies that a worker has reported, without those of steps that the job has
+        given up."""
+        named = (state_copy.of(generation) for state_copy in state_copies)
+        return tuple(filter(self.state.is_continued, named))
+
+    def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:
+        """Note the newest committed step and the newest step on disk, if these are newer than what
+        is known."""
+        if not 0 < (persisted_step or 0) <= self.state.doubted_step:
+            self.see_on_disk(persisted_step)
+        self.set(committed_step=max(self.state.committed_step, committed_step))
+
+    def see_on_disk(self, step: int | None) -> None:
+        """Note a step that is on disk, if it is newer than the known one."""
+        known = self.state.persisted_step
+        if step is not None and (known is None or step > known):
+            self.set(persisted_step=step, committed_step=max(self.state.committed_step, step))
+
+    def count_step(self, step: int) -> None:
+        """Note a step of the current generation, and reset what is counted until its first one."""
+        self.set_generation(step=max(self.state.generation.step, step))
+        if not self.state.generation.stepped:
+            newer = frozenset(key for key in self.state.errors_seen if key[0] >= step)
+            self.set_generation(stepped=True)
+            self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
+            self.why(f"step {step - 1} is committed in this generation")
+
+    def know_progress(self, joined: ev.NodeJoined) -> None:
+        """Note the newest step that a node knows of. If no other node has reported this step, it
+        counts as progress of the job."""
+        step = max([joined.committed_step, *(report.step for report in joined.workers)])
+        if step > self.state.committed_step:
+            self.set(num_without_progress=0)
+        self.know(step, joined.persisted_step)
+
+    def time_ago(self, age_s: float | None) -> float | None:
+        """Return the time on the clock of the leader for an age that a node has reported."""
+        return None if age_s is None else self.now_s - age_s
+
+    def fault(self, kind: FaultKind, worker: Worker, step: int, **details: Any) -> None:
+        """Note a fault of one worker."""
+        self.faults(kind, [worker], step, **details)
+
+    def faults(self, kind: FaultKind, workers: Iterable[Worker], step: int, **details: Any) -> None:
+        """Note the same fault of each of these workers, in this order."""
+        self._faults(
+            kind, ((self.state.rank_of(worker), worker) for worker in workers), step, details
+        )
+
+    def faults_of(self, kind: FaultKind, ranks: Ranks, step: int, **details: Any) -> None:
+        """Note the same fault of each of these ranks, in ascending order of workers."""
+        members = self.state.plan.members if self.state.plan else ()
+        found = sorted((members[rank].worker, rank) for rank in iterate(ranks))
+        self._faults(kind, ((rank, worker) for worker, rank in found), step, details)
+
+    def _faults(
+        self,
+        kind: FaultKind,
+        whom: Iterable[tuple[int | None, Worker]],
+        step: int,
+        details: Mapping[str, Any],
+    ) -> None:
+        generation = self.state.plan.generation if self.state.plan else -1
+        seen = [
+            Fault(kind, worker, rank, generation, step, self.now_s, **details)
+            for rank, worker in whom
+        ]
+        self.noted += seen
+        self.set_recovery(faults=(*self.state.recovery.faults, *seen))
+
+    def cannot_train(self, ranks: Ranks) -> None:
+        """Note that these ranks have left the generation, even if their node was cut off."""
+        training = self.state.generation.ranks_possibly_training
+        self.set_generation(ranks_possibly_training=training & ~ranks)
+
+
+def describe_status(status: int) -> str:
+    """Return "ended with exit code 1" or "was killed by signal 9"."""
+    return f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"
+
+
+def without(by_node: Mapping[str, _Value], nodes: Iterable[str]) -> dict[str, _Value]:
+    """Return a copy of the mapping without these nodes."""
+    gone = set(nodes)
+    return {node: value for node, value in by_node.items() if node not in gone}

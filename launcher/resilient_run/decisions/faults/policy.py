@@ -1,0 +1,503 @@
+"""The root cause of a failure, and what follows from it for the job.
+
+These functions turn the faults of one generation into one root cause and one verdict: continue,
+exclude a slot, or end the job. The coordinator calls them only when every rank has reported or is
+dead. With half of the reports, an error that is only a consequence would look like the cause.
+
+**The same failure of the script at the same place twice ends the job.** Usually the job repeats the
+code that has failed, so both failures have the same step. But a rank may fail in a section, or
+after the other ranks have got its gradients and committed the step. Then the job *skips* the rest
+of this code, and later steps do not show that it works. Such a failure counts at any step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from resilient.protocol.model import (
+    DEVICE_LOST_EXIT_CODE,
+    SIGKILL_STATUS,
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Finding,
+    Harm,
+    Outcome,
+    Slot,
+    Symptom,
+)
+from resilient.protocol.resume_point import newest_whole
+from resilient_run.decisions.draft import describe_status
+from resilient_run.decisions.faults import hangs
+from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.state import JobState
+
+CONFIG_ERROR = "resilient.errors.ConfigError"
+INJECTED_ERROR = "resilient.loop.injector.InjectedError"
+HANG = "hang"
+"""The kind of the symptom of a hang."""
+ANY_FAULT = "any fault"
+"""The kind of the symptom of a node that fails in another way each time, as with bad memory."""
+
+_DEATHS = (FaultKind.NODE_LOST, FaultKind.DIED, FaultKind.DEVICE)
+_RAISED = (FaultKind.RAISED, FaultKind.DEVICE)
+_ANY_STEP = 1 << 60
+"""Stands for a step that is later than all others, so that no committed step removes the error from
+`errors_seen`."""
+
+
+def root_cause(faults: Sequence[Fault]) -> Fault | None:
+    """Return the fault from which the others followed.
+
+    A dead process, or a process that has lost its device, comes first. Its peers see broken
+    connections, and often report them before anything else is known. Then comes a hang; a rank that
+    had to be killed comes before one that left its generation. Then come a slow rank, the earliest
+    exception of the user's own code, and last the earliest collective that failed. A corrupted
+    state precedes all of these, because it decides from which step the job continues.
+    """
+
+    def order(indexed: tuple[int, Fault]) -> tuple[int, int]:
+        index, fault = indexed
+        if fault.kind is FaultKind.CORRUPTED:
+            return -1, index
+        if fault.kind in _DEATHS:
+            return 0, index
+        if fault.kind in (FaultKind.HUNG, FaultKind.SLOW):
+            return (1 if fault.status is not None else 2), index
+        return (3 if fault.kind is FaultKind.RAISED else 4), index
+
+    return min(enumerate(faults), key=order)[1] if faults else None
+
+
+class FaultVerdict(NamedTuple):
+    """What follows from the faults of one generation.
+
+    Attributes:
+        state: the new state. Deaths, errors, generations without progress and exclusions are
+            counted.
+        outcome: how the job ends; None if it continues.
+        excluded: the slots that this verdict excludes, ascending.
+        repeated: the symptom that ends the job because it has come twice, if one does.
+        ranks: the ranks that have shown this symptom.
+    """
+
+    state: JobState
+    outcome: Outcome | None
+    reason: str
+    excluded: tuple[Slot, ...] = ()
+    repeated: Finding | None = None
+    ranks: frozenset[int] = frozenset()
+
+
+def judge(state: JobState) -> FaultVerdict:
+    """Return what follows from the faults of the generation that has just ended."""
+    cause = root_cause(state.recovery.faults)
+    if cause is not None:
+        cause = explain(state, cause)
+        cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
+    state = replace(state, root_cause=cause)
+    if state.drain is not None:
+        return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
+    if (verdict := _judge_checkpoint(state)) is not None:
+        return verdict
+    error = cause.error if cause is not None and cause.kind in _RAISED else None
+    if error is not None and error.type_name == CONFIG_ERROR:
+        return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))
+    # A process may raise an error only because it calls the train function for the second time.
+    # Then the ranks get new processes, which may not raise it.
+    reentered = error is not None and error.reentered
+    needs_new_process = False
+    seen = set(state.errors_seen)
+    for key, fault, what, blame in _with_skipped(state):
+        if reentered and fault is cause:
+            needs_new_process = key not in state.errors_seen
+        elif key in state.errors_seen:
+            state = replace(state, root_cause=fault)
+            return FaultVerdict(
+                state,
+                Outcome.TRAIN_FUNCTION_FAILED,
+                what + blame,
+                repeated=Finding(f"{what} ({_details(fault)})", _due_step(state, key, fault), key),
+                ranks=_ranks_with(state, fault),
+            )
+        seen.add(key)
+    state = replace(state, errors_seen=frozenset(seen))
+    counted, excluded = count_deaths(state, state.recovery.faults)
+    if _have_deaths_moved(state, excluded):
+        return FaultVerdict(
+            state,
+            Outcome.TRAIN_FUNCTION_FAILED,
+            f"ranks still die at step {state.committed_step}, although a slot was excluded for "
+            "this. So the cause is not the hardware, but for example too little memory",
+        )
+    # After an exclusion, the next generation has other slots, and may succeed.
+    number = 0 if excluded else _num_without_progress(state, needs_new_process)
+    state = replace(counted, num_without_progress=number)
+    if number >= state.config.max_generations_without_progress:
+        return _without_progress(state)
+    state = replace(state, errors_seen=state.errors_seen | _places_of_cause(state))
+    what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
+    return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _without_progress(state: JobState) -> FaultVerdict:
+    """Return the verdict after the last attempt. Different faults on one node count as one symptom,
+    so that its ranks can still move. After a move, each fault counts as this symptom."""
+    reason = f"no new step was completed in {state.num_without_progress} attempts in a row"
+    verdict, cause = FaultVerdict(state, Outcome.UNRECOVERABLE, reason), state.root_cause
+    places = _places_of_cause(state)
+    has_moved = state.exchange is not None or any(its.symptom for its in state.suspects.values())
+    if cause is None or len(places) != 1 or not (has_moved or places <= state.errors_seen):
+        return verdict
+    step = state.committed_step
+    evidence = f"faults of different kinds came at step {step} (the last one: {_details(cause)})"
+    finding = Finding(evidence, step, min(places))
+    return verdict._replace(repeated=finding, ranks=_ranks_with(state, cause))
+
+
+def _places_of_cause(state: JobState) -> set[Symptom]:
+    return {(state.committed_step, ANY_FAULT, node) for node in nodes_of_cause(state)}
+
+
+def _judge_checkpoint(state: JobState) -> FaultVerdict | None:
+    """Return the verdict if a rank could not read the checkpoint of the generation.
+
+    This says nothing about the script or the slots, so nothing is counted against them. The job
+    tries each checkpoint before a damaged one. After an error of the storage, it tries once more.
+    """
+    for fault in state.recovery.faults:
+        if fault.error is None or (bad := fault.error.checkpoint) is None:
+            continue
+        state, key = replace(state, root_cause=fault), (bad.step, "storage", "")
+        if bad.is_damaged:
+            return FaultVerdict(state, None, f"continuing after: {bad.problem}")
+        if key in state.errors_seen:
+            failed = (its for its in state.recovery.faults if its.error and its.error.checkpoint)
+            return FaultVerdict(
+                state,
+                Outcome.UNREADABLE,
+                unreadable_text(bad.problem),
+                repeated=Finding(f"it has failed twice to read: {bad.problem}", bad.step, key),
+                ranks=frozenset(its.rank for its in failed if its.rank is not None),
+            )
+        state = replace(state, errors_seen=state.errors_seen | {key})
+        return FaultVerdict(state, None, f"trying again after: {bad.problem}")
+    return None
+
+
+def unreadable_text(problem: str) -> str:
+    """Return why a job ends whose storage has failed."""
+    return (
+        f"{problem}. An error of the storage is not damage, so the job takes no older "
+        "checkpoint and changes no file. Start it again when the storage works"
+    )
+
+
+def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
+    """Yield the errors, hangs and crashes of the generation that a script may cause.
+
+    If one of them comes again at the same place and step, it would come for ever. So each has its
+    key in `errors_seen`, its fault, and the two parts of the reason with which it then ends the
+    job: what has happened, and what is to blame.
+    """
+    cause = state.root_cause
+    if cause is None:
+        return
+    if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
+        what = f"the same error came again at step {cause.step}"
+        yield key, cause, what, ", so the cause is in the script"
+    has_mesh = state.plan is not None and state.plan.mesh is not None
+    if cause.hang and (origin := hangs.origin(state.recovery.stacks, has_mesh=has_mesh)):
+        what = f"the job hung twice at the same place in step {cause.step}"
+        blame = ": the cause is in the script, or in something that the script waits for"
+        yield (cause.step, HANG, origin), cause, what, blame
+    # A crash is not always the root cause, because several ranks may crash in any order.
+    crashes = {
+        _crash_key(fault): fault for fault in reversed(state.recovery.faults) if _is_crash(fault)
+    }
+    for key, crash in sorted(crashes.items()):
+        what = f"the same crash came again at step {crash.step}"
+        yield key, crash, what, ", so the cause is in the script, or in a library that it calls"
+
+
+def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
+    """Yield the result of `_symptoms`. Before a symptom whose code is skipped, yield it once more
+    for any step."""
+    for key, fault, what, blame in _symptoms(state):
+        # The errors of a device have no line, so those of different machines would count as one.
+        is_of_device = fault.error is not None and fault.error.harm is Harm.CONTEXT
+        if key[0] != _ANY_STEP and not is_of_device and _skips_code(state, fault):
+            yield (_ANY_STEP, *key[1:]), fault, _again_text(fault), blame
+        yield key, fault, what, blame
+
+
+def _again_text(fault: Fault) -> str:
+    what = {FaultKind.HUNG: "hang", FaultKind.DIED: "crash"}.get(fault.kind, "error")
+    return f"the same {what} came again at step {fault.step}, in code that the job cannot repeat"
+
+
+def _skips_code(state: JobState, fault: Fault) -> bool:
+    """Return whether the script may have caused this fault, and the job would continue after the
+    code that has failed. An injected fault says nothing about the script."""
+    places: list[tuple[int | None, bool]] = []  # the committed steps, and whether in a section
+    if fault.kind in _RAISED and (error := fault.error) is not None:
+        if error.type_name != INJECTED_ERROR and error.harm is not Harm.HARDWARE:
+            places = [(fault.step, error.in_section)]
+    elif fault.kind is FaultKind.HUNG:
+        begun = hangs.suspects(state.recovery.stacks, has_mesh=True)  # only ranks that do not wait
+        places = [(group.stack.step, fault.in_section) for group in begun]
+    elif _is_own_crash(fault):
+        places = [(fault.step, fault.in_section)]
+    if not places or state.plan is None or (kept := newest_whole(state.held())) is None:
+        return False
+    ((step, in_section),) = places
+    return step is not None and state.plan.resume_point.step <= step < kept.step + in_section
+
+
+def _is_own_crash(fault: Fault) -> bool:
+    """Return whether a process has ended with an exit code, or has crashed at a known line."""
+    is_known = bool(fault.place) or (fault.status or 0) >= 0
+    return _is_crash(fault) and is_known and fault.began_s is None
+
+
+def why_not_done(state: JobState) -> str:
+    """Say why a job whose train function has returned has not succeeded; "" if it has.
+
+    The training may end while the job still tries whether a machine is to blame for skipped code.
+    """
+    if state.exchange is not None and state.exchange.has_stayed:
+        return ""
+    exchanged = state.exchange.finding if state.exchange else None
+    for finding in (exchanged, *state.suspects.values(), state.renewal):
+        if finding and finding.symptom and finding.symptom[0] == _ANY_STEP:
+            return f"the training has ended, but code was skipped: {finding.evidence}"
+    return ""
+
+
+def _due_step(state: JobState, key: Symptom, fault: Fault) -> int:
+    """Return the step by which a symptom would come again, if the script were to blame.
+
+    A failure in skipped code comes only when this code runs the next time.
+    """
+    return next_due_step(state, fault) if key[0] == _ANY_STEP else key[0]
+
+
+def next_due_step(state: JobState, fault: Fault) -> int:
+    """Return the step by which a periodic fault would come again. Its last one has usually ended
+    the generation before this one, and the job waits for twice this distance."""
+    assert state.plan is not None
+    return fault.step + 2 * max(fault.step - state.plan.resume_point.step, 1)
+
+
+def _details(fault: Fault) -> str:
+    """Return what a person needs to recognize a symptom."""
+    if fault.kind in _RAISED and fault.error is not None:
+        return f"{fault.error.type_name.removeprefix('builtins.')} at {fault.error.frame}"
+    return fault.hang or f"rank {fault.rank} {describe_status(fault.status or 0)}"
+
+
+def _ranks_with(state: JobState, fault: Fault) -> frozenset[int]:
+    """Return the ranks with which a hang has begun, or that have a fault of this kind."""
+    if fault.kind is FaultKind.HUNG:
+        return frozenset(hangs.began(state.recovery.stacks))
+    alike = (its for its in state.recovery.faults if its.kind is fault.kind)
+    return frozenset(its.rank for its in alike if its.rank is not None)
+
+
+def nodes_of_cause(state: JobState) -> frozenset[str]:
+    """Return the nodes that may be to blame for the root cause. Lost nodes have their own count."""
+    cause = state.root_cause
+    if cause is None or cause.kind not in (*_RAISED, FaultKind.DIED, FaultKind.HUNG):
+        return frozenset()
+    if cause.error is not None and (cause.error.reentered or cause.error.checkpoint):
+        return frozenset()
+    assert state.plan is not None
+    return frozenset(state.plan.members[rank].slot.node for rank in _ranks_with(state, cause))
+
+
+def is_unexplained(state: JobState) -> bool:
+    """Return whether the generation has ended in its collectives, without a fault of any rank."""
+    cause = state.root_cause
+    kinds = FaultKind.HUNG, FaultKind.COLLECTIVE
+    return cause is not None and cause.kind in kinds and not hangs.began(state.recovery.stacks)
+
+
+def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
+    """Return the number of generations in a row without progress, including this one.
+
+    Args:
+        needs_new_process: an error has shown that the ranks need new processes. This costs one
+            generation. If the same error comes again, the generation counts as any other.
+    """
+    before, cause = state.num_without_progress, state.root_cause
+    if cause is not None and cause.kind is FaultKind.CORRUPTED:
+        if state.mismatch and state.mismatch.wrong_ranks:
+            return 0  # their slots are excluded
+        if _is_same_checkpoint(state):
+            return before + 1
+    if _may_be_ahead(state) or (state.generation.stepped and not _is_repeated(state)):
+        return 0
+    if state.generation.stepped and _is_catching_up(state):
+        return before
+    assert state.plan is not None
+    if state.leaving_nodes & state.plan.nodes:
+        return before  # the generation has ended on request
+    return before + (not needs_new_process)
+
+
+def _is_crash(fault: Fault) -> bool:
+    """Return whether a process has ended itself, by a signal such as SIGSEGV or with an exit code.
+
+    SIGKILL comes from outside, and the loss of a device only counts against its slot.
+    """
+    is_own = fault.status not in (SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE)
+    return fault.kind is FaultKind.DIED and is_own
+
+
+def _crash_key(fault: Fault) -> Symptom:
+    return fault.step, str(fault.status), fault.place
+
+
+def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
+    """Return whether the same step fails in these slots, after another slot was excluded for it.
+
+    The work has not succeeded elsewhere, so further exclusions would only hit healthy slots. But if
+    the job has several nodes, all slots of one node may be broken.
+    """
+    assert state.plan is not None
+    limit = state.config.max_deaths_per_slot
+    before = [its for its in state.excluded if state.deaths.get(its, 0) >= limit]
+    nodes = {slot.node for slot in (*before, *suspects)}
+    return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
+
+
+def why_no_start(state: JobState) -> str:
+    """Say why more nodes would not help a job whose script fails before its train function; "" if
+    they might. Once the job has trained, such an error comes from outside, and may pass."""
+    cause, limit = state.root_cause, state.config.max_deaths_per_slot
+    if state.has_trained or cause is None or cause.kind is not FaultKind.DIED or not cause.error:
+        return ""
+    nodes = {slot.node for slot, number in state.deaths.items() if number >= limit}
+    if len(nodes) < 2:
+        return ""
+    return (
+        f"the script has failed {limit} times before its train function on {describe_nodes(nodes)}"
+    )
+
+
+def is_too_full_to_recover(cause: Fault | None) -> bool:
+    """Return whether the root cause is a survivor that had too little memory for the recovery.
+
+    All survivors then continue in new processes. The others are probably as full, and finding this
+    out for one after the other would take a generation each.
+    """
+    error = None if cause is None else cause.error
+    return error is not None and error.reentered and error.harm is Harm.MEMORY
+
+
+def _is_repeated(state: JobState) -> bool:
+    """Return whether the generation has only repeated steps, because it began from an older
+    checkpoint.
+
+    Such a generation counts as one without progress. Otherwise a job whose ranks all die at the
+    same step would return to the checkpoint for ever.
+    """
+    plan = state.plan
+    return (
+        plan is not None
+        and plan.resume_point.step < state.generation.reached_step - 1
+        and state.committed_step <= state.generation.reached_step
+    )
+
+
+def _is_catching_up(state: JobState) -> bool:
+    """Return whether the ranks still have steps that the generation has repeated, so that the next
+    one begins later."""
+    assert state.plan is not None
+    kept = newest_whole(state.held())
+    return kept is not None and kept.step > state.plan.resume_point.step
+
+
+def _may_be_ahead(state: JobState) -> bool:
+    """Return whether the generation may have committed more steps than the coordinator knows of.
+
+    A rank reports only its first step until it leaves the generation. So if all ranks are lost with
+    their nodes, they may have trained for hours since that report, or may still be training.
+    """
+    assert state.plan is not None
+    lost = {fault.rank for fault in state.recovery.faults if fault.kind is FaultKind.NODE_LOST}
+    may_have_trained = state.generation.stepped or bool(state.generation.ranks_possibly_training)
+    return may_have_trained and len(lost) == state.plan.world_size
+
+
+def _is_same_checkpoint(state: JobState) -> bool:
+    """Return whether the job returns to the same checkpoint as after the last mismatch."""
+    assert state.plan is not None
+    resumed = state.plan.resume_point
+    if state.mismatch is None or resumed.mismatch is None:
+        return False
+    return state.mismatch.verified_step <= resumed.step
+
+
+def explain(state: JobState, fault: Fault) -> Fault:
+    """Return the fault. If it is a hang, add what the stacks of the ranks say about it."""
+    if fault.kind is not FaultKind.HUNG or state.plan is None or not state.recovery.stacks:
+        return fault
+    return hangs.explain(
+        fault, state.recovery.stacks, [member.worker for member in state.plan.members]
+    )
+
+
+def config_error_text(error: ErrorInfo) -> str:
+    """Return the line of the script that must be changed, and what to do."""
+    message = error.text.rstrip().rpartition(f"{CONFIG_ERROR}: ")[2]
+    return f"{error.frame}: {message}" if error.frame else message
+
+
+def _key(step: int, error: ErrorInfo) -> Symptom | None:
+    """Return what identifies an error. None for an error of the hardware, which only counts against
+    its slot.
+
+    An error of a device appears at the next call to the device, and an error for lack of memory at
+    the next allocation. So their frames say nothing, and are left out.
+    """
+    if error.harm is Harm.HARDWARE:
+        return None
+    frame = error.frame if error.harm is Harm.NONE else ""
+    return _ANY_STEP if error.in_section else step, error.type_name, frame
+
+
+def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tuple[Slot, ...]]:
+    """Count the deaths of each slot, and exclude a slot that has died too often without a committed
+    step.
+
+    A rank that had to be killed because it hung counts as dead. So does a process that has lost its
+    device.
+    """
+    deaths = dict(state.deaths)
+    excluded = []
+    for fault in faults:
+        slot = _slot_of(state, fault)
+        died = fault.kind in (FaultKind.DIED, FaultKind.DEVICE) or (
+            fault.kind is FaultKind.HUNG and fault.status is not None
+        )
+        if slot is None or not died:
+            continue
+        deaths[slot] = deaths.get(slot, 0) + 1
+        if deaths[slot] >= state.config.max_deaths_per_slot and slot not in state.excluded:
+            excluded.append(slot)
+    state = replace(state, deaths=deaths, excluded=state.excluded | frozenset(excluded))
+    return state, tuple(sorted(set(excluded)))
+
+
+def _slot_of(state: JobState, fault: Fault) -> Slot | None:
+    """Return the slot in which the fault happened, if it is known."""
+    known, plan = state.unranked.get(fault.worker), state.plan
+    if known is not None or plan is None:
+        return known.slot if known else None
+    current = fault.generation == plan.generation
+    rank = fault.rank if current else plan.rank_of(fault.worker)
+    return None if rank is None else plan.members[rank].slot

@@ -1,0 +1,446 @@
+"""Finds ranks that are slower than the other ranks.
+
+The collectives make all steps equally long, so one slow rank slows down the whole job.
+The slow rank shows in the *work* of the ranks: the part of a step in which a rank does not wait for
+the other ranks.
+
+Each node sums up the newest steps of its ranks, and the leader compares the ranks. On a busy
+machine, every rank has some slow steps. So the comparison uses quartiles: a rank is slow if three
+quarters of its steps take longer than three quarters of the steps of the other ranks. An evaluation
+or a checkpoint is a single long step, which hardly changes a quartile.
+
+Only ranks with the same work are compared. These are all ranks of a pipeline stage, because data
+parallelism, FSDP2 and tensor parallelism divide the work evenly. If most ranks of a stage have more
+work than those of the other stages, the stage is *uneven*, and no machine is blamed.
+
+With `--slow-ranks replace`, this module also chooses a remedy, which slow_remedies.py carries out.
+A rank first gets a new process, then another node. If it is slow there, too, its work is to blame.
+Without a standby node, the slot of a very slow rank is excluded.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Container, Iterable, Mapping, Sequence
+from statistics import median, median_high, median_low
+from typing import NamedTuple, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import astuple, replace
+
+from resilient.protocol.events import RankWork, WorkMeasured
+from resilient.protocol.model import Phase, Plan, Remedy, Slot, Worker
+from resilient.protocol.ranks import describe, from_ranks
+from resilient_run.decisions.members.standby import standby_nodes
+from resilient_run.decisions.state import JobState
+
+SLOW = 1.2
+"""A rank is slow only if its steps take at least this many times as long as those of the others."""
+MIN_DIFFERENCE_S = 0.005
+"""A rank is slow only if each step takes at least this much longer."""
+NUM_STEPS, WINDOW_S = 15, 1.0
+"""A summary covers at least this number of steps, and at least this time."""
+MAX_STEPS = 256
+"""Short steps fill a summary even if they do not take `WINDOW_S` together."""
+INTERVAL_S = 0.25
+"""Time between two summaries."""
+MAX_SENT_PER_S = 2.0
+"""Number of summaries that all nodes together send to the leader. etcd may store all of them."""
+CHANGE = 1.1
+"""A node only sends a summary if a number in it has changed by this factor, or after `REPEAT_S`."""
+REPEAT_S = 60.0
+TRY_AGAIN_S = 3600.0
+"""If a rank is slow again within this time, its last remedy has not helped."""
+VERY_SLOW = 2.5
+"""A slot is excluded only if its rank is slower by this factor. A smaller factor would not pay off,
+because the remaining ranks may get up to twice as much work."""
+
+_Value = TypeVar("_Value")
+
+
+# ---------------------------------------------------------------- on each node
+
+
+class WorkTimes(NamedTuple):
+    """The times of one step on one rank; see `resilient.protocol.page.StepTimes`."""
+
+    data_s: float
+    compute_s: float
+    wait_s: float
+    num_samples: int
+
+
+class WorkSummary:
+    """Sums up the newest steps of the ranks of one node."""
+
+    def __init__(self) -> None:
+        self.newest: dict[int, RankWork] = {}  # by rank
+        self._steps: dict[int, deque[WorkTimes]] = {}
+        self._sent: dict[int, RankWork] = {}
+        self._sent_s = self._summed_up_s = -math.inf
+
+    def begin(self, ranks: Iterable[int]) -> None:
+        """Forget everything: a generation begins, in which this node has these ranks."""
+        self._steps = {rank: deque(maxlen=MAX_STEPS) for rank in ranks}
+        self.newest, self._sent = {}, {}
+
+    def add(self, rank: int, steps: Iterable[WorkTimes]) -> None:
+        """Add steps of a rank, and remove those that are older than the window."""
+        known = self._steps[rank]
+        known.extend(steps)
+        length_s = sum(map(_length_s, known))
+        while len(known) > NUM_STEPS and length_s - _length_s(known[0]) >= WINDOW_S:
+            length_s -= _length_s(known.popleft())
+
+    def take(self, num_nodes: int, now_s: float) -> tuple[RankWork, ...]:
+        """Return a summary if it should be sent to the leader now, otherwise ()."""
+        if now_s < self._summed_up_s + INTERVAL_S or not self._steps:
+            return ()
+        if not all(map(_is_enough, self._steps.values())):
+            return ()
+        self._summed_up_s = now_s
+        self.newest = {rank: _sum_up(rank, steps) for rank, steps in self._steps.items()}
+        is_new = not self._sent or any(
+            _has_changed(self._sent[rank], work) for rank, work in self.newest.items()
+        )
+        pause_s = num_nodes / MAX_SENT_PER_S if num_nodes > 1 else 0.0
+        if now_s < self._sent_s + max(pause_s, 0.0 if is_new else REPEAT_S):
+            return ()
+        self._sent, self._sent_s = self.newest, now_s
+        return tuple(self.newest.values())
+
+
+def _is_enough(steps: deque[WorkTimes]) -> bool:
+    is_long = len(steps) >= NUM_STEPS and sum(map(_length_s, steps)) >= WINDOW_S
+    return is_long or len(steps) == MAX_STEPS
+
+
+def _length_s(step: WorkTimes | RankWork) -> float:
+    return step.data_s + step.compute_s + step.wait_s
+
+
+def _sum_up(rank: int, steps: Iterable[WorkTimes]) -> RankWork:
+    data, compute, wait, num_samples = zip(*steps, strict=True)
+    work = sorted(map(sum, zip(data, compute, strict=True)))
+    quarter = len(work) // 4
+    return RankWork(
+        rank,
+        work[quarter],
+        work[-1 - quarter],
+        median(data),
+        median(compute),
+        median(wait),
+        median(num_samples),
+    )
+
+
+def _has_changed(old: RankWork, new: RankWork) -> bool:
+    pairs = (old.low_s, new.low_s), (old.high_s, new.high_s), (old.data_s, new.data_s)
+    return any(
+        max(pair) > CHANGE * min(pair) and max(pair) - min(pair) > MIN_DIFFERENCE_S / 2
+        for pair in (*pairs, (_length_s(old), _length_s(new)))
+    )
+
+
+# ---------------------------------------------------------------- the comparison
+
+
+class SlownessReport(NamedTuple):
+    """Ranks of a node that have become slow or normal again, or the ranks of an uneven stage.
+
+    Attributes:
+        text: one sentence for people.
+        slowest: the process of the slowest of these ranks; None if they are normal again.
+        exclude: a slot that the job should not use any more.
+    """
+
+    ranks: tuple[int, ...]
+    text: str
+    slowest: Worker | None = None
+    remedy: Remedy | None = None
+    exclude: Slot | None = None
+
+
+class Attempt(NamedTuple):
+    """A remedy that was tried for a rank, which had this process then."""
+
+    remedy: Remedy
+    worker: Worker
+    at_s: float
+
+
+class SlowRanks(Struct, frozen=True):
+    """The memory of a leader that compares the ranks of its job.
+
+    Attributes:
+        replaces: whether the job tries remedies for slow ranks.
+        work: the newest summary of each rank in `generation`.
+        slow: the newest generation in which each slow rank was reported.
+        attempts: the last remedy for each rank.
+        excluded_in: the generation of the last exclusion, until it is known to have helped. The
+            script may give one rank more work, and then the job must not lose one slot after the
+            other.
+        uneven: the last mesh of which an uneven stage was reported.
+    """
+
+    replaces: bool = False
+    generation: int = -1
+    work: Mapping[int, RankWork] = {}
+    slow: Mapping[int, int] = {}
+    attempts: Mapping[int, Attempt] = {}
+    excluded_in: int | None = None
+    uneven: tuple[int, int, int] | None = None
+
+
+def compare(
+    known: SlowRanks, measured: WorkMeasured, job: JobState, now_s: float
+) -> tuple[SlowRanks, list[SlownessReport]]:
+    """Take in the summary of a node, and compare the ranks that do the same work.
+
+    A slow rank is reported once in each generation, and once when it is normal again. It is also
+    reported when a standby node has become ready to take over.
+    """
+    plan = job.plan
+    if plan is None or measured.generation != plan.generation:
+        return known, []
+    work = _newest_work(known, measured, plan)
+    known = replace(known, generation=plan.generation, work=work)
+    if job.phase is not Phase.RUNNING:
+        return known, []
+    stages = _stages(work, plan)
+    slow, normal = _slow_and_normal(stages.values(), known.slow)
+    known = replace(known, slow=_without(known.slow, normal))
+    is_even = len(work) == plan.world_size and not slow
+    if is_even and known.excluded_in != plan.generation:
+        known = replace(known, excluded_in=None)
+    reports = [_normal_again(node, ranks) for node, ranks in _by_node(normal, plan).items()]
+    if known.uneven != plan.mesh and (uneven := _uneven_stage(stages, plan)):
+        known = replace(known, uneven=plan.mesh)
+        reports.append(uneven)
+    for ranks in _by_node(slow, plan).values():
+        is_new = any(known.slow.get(rank) != plan.generation for rank in ranks)
+        remedy = _choose_remedy(known, ranks, job, now_s)
+        if is_new or remedy is Remedy.OTHER_NODE:
+            others = [its for its in stages[_stage_of(ranks[0], plan)] if its.rank not in slow]
+            known, report = _relieve(known, ranks, others, remedy, job, now_s)
+            reports.append(report)
+            if report.exclude or remedy in (Remedy.NEW_PROCESS, Remedy.OTHER_NODE):
+                break  # the generation ends, and the next one reports the other nodes
+    return known, reports
+
+
+def _newest_work(known: SlowRanks, measured: WorkMeasured, plan: Plan) -> dict[int, RankWork]:
+    """Return the newest summary of each rank in this generation."""
+    work = dict(known.work) if known.generation == plan.generation else {}
+    return work | {its.rank: its for its in measured.ranks if 0 <= its.rank < plan.world_size}
+
+
+def _stage_of(rank: int, plan: Plan) -> int:
+    return rank * plan.mesh[0] // plan.world_size if plan.mesh else 0
+
+
+def _stages(work: Mapping[int, RankWork], plan: Plan) -> dict[int, list[RankWork]]:
+    """Return the summaries of each pipeline stage of which most ranks have one. A job without a
+    pipeline has one stage."""
+    stages: dict[int, list[RankWork]] = {}
+    for rank, its in work.items():
+        stages.setdefault(_stage_of(rank, plan), []).append(its)
+    size = plan.world_size // (plan.mesh[0] if plan.mesh else 1)
+    return {number: stage for number, stage in stages.items() if 2 * len(stage) > size}
+
+
+def _usual(works: Sequence[RankWork]) -> RankWork:
+    """Return the medians of these summaries. Of two ranks, the faster one counts."""
+    _, low, high, data, compute, wait, samples = zip(*map(astuple, works), strict=True)
+    low_s, high_s, data_s, compute_s = map(median_low, (low, high, data, compute))
+    return RankWork(-1, low_s, high_s, data_s, compute_s, median_high(wait), median_low(samples))
+
+
+def _limit_s(work: RankWork, usual: RankWork) -> float:
+    """Return the time that the work may take. A rank with more samples may need longer."""
+    more = max(1.0, work.num_samples / usual.num_samples) if usual.num_samples else 1.0
+    return max(SLOW * usual.high_s * more, usual.high_s * more + MIN_DIFFERENCE_S)
+
+
+def _is_slow(work: RankWork, usual: RankWork) -> bool:
+    """Return whether a rank works longer than is usual, and the other ranks wait for it.
+
+    The summaries come from different moments. If the steps of all ranks become longer, the first
+    new summary has more work than the others, but they show no wait for it.
+    """
+    are_waiting = usual.wait_s - work.wait_s > (work.low_s - usual.high_s) / 2
+    return are_waiting and work.low_s > _limit_s(work, usual)
+
+
+def _slow_and_normal(
+    stages: Iterable[Sequence[RankWork]], reported: Container[int]
+) -> tuple[dict[int, float], list[int]]:
+    """Return the slow ranks with their additional work, the slowest first, and the reported ranks
+    that are normal again."""
+    slow, normal = [], []
+    for stage in stages:
+        usual = _usual(stage)
+        for work in stage:
+            if _is_slow(work, usual):
+                slow.append((work.rank, _work_s(work) - _work_s(usual)))
+            elif work.rank in reported and work.high_s <= _limit_s(work, usual):
+                normal.append(work.rank)
+    return dict(sorted(slow, key=lambda pair: (-pair[1], pair[0]))), sorted(normal)
+
+
+def _normal_again(node: str, ranks: Sequence[int]) -> SlownessReport:
+    who, verb = describe(from_ranks(ranks)), "slows" if len(ranks) == 1 else "slow"
+    return SlownessReport(tuple(ranks), f"{who} on {node} no longer {verb} down the other ranks")
+
+
+def _uneven_stage(stages: Mapping[int, Sequence[RankWork]], plan: Plan) -> SlownessReport | None:
+    """Return the report on the stage with the most work, if the other stages wait for it."""
+    if plan.mesh is None or not 1 < len(stages) == plan.mesh[0]:
+        return None
+    usual = {number: _usual(stage) for number, stage in sorted(stages.items())}
+    number = max(usual, key=lambda number: usual[number].low_s)
+    work, others = usual.pop(number), _usual(list(usual.values()))
+    if not _is_slow(work, others):
+        return None
+    ranks = sorted(its.rank for its in stages[number])
+    text = (
+        f"stage {number} of the pipeline is uneven: {1000 * _work_s(work):.0f} ms of work in a "
+        f"step, the other stages need {1000 * _work_s(others):.0f} ms. Give it fewer layers"
+    )
+    node, *more = _by_node(ranks, plan)
+    if not more and (len(ranks) == 1 or plan.num_nodes > 1):
+        text += f", or check {node}: no other hardware runs this stage, so it cannot be compared"
+    slowest = max(stages[number], key=_work_s)
+    return SlownessReport(tuple(ranks), text, plan.members[slowest.rank].worker)
+
+
+# ---------------------------------------------------------------- the choice of a remedy
+
+
+def _choose_remedy(
+    known: SlowRanks, ranks: Sequence[int], job: JobState, now_s: float
+) -> Remedy | None:
+    """Return the cheapest remedy that was not tried yet for these ranks of one node.
+
+    Args:
+        ranks: the slowest one comes first.
+    """
+    plan = job.plan
+    assert plan is not None
+    if not known.replaces:
+        return None
+    last = known.attempts.get(ranks[0])
+    has_moved = last is not None and last.worker.node != plan.members[ranks[0]].slot.node
+    if last is not None and has_moved and last.remedy is not Remedy.NEW_PROCESS:
+        return Remedy.READMIT  # the work is to blame, so no further remedy is ever tried
+    tried = last.remedy if last is not None and now_s < last.at_s + TRY_AGAIN_S else None
+    is_machine = len(ranks) > 1 and plan.num_nodes > 1
+    if tried is None and not is_machine and _may_have_replicas(plan):
+        return Remedy.NEW_PROCESS
+    return Remedy.OTHER_NODE if tried is not Remedy.OTHER_NODE and _has_standby(job) else None
+
+
+def _may_have_replicas(plan: Plan) -> bool:
+    """Return False if it is known that each rank has the only copy of its shard."""
+    if plan.mesh is None or plan.parallel is None:
+        return not plan.resume_point.sharding_id
+    return plan.parallel.shards_of(*plan.mesh) < plan.mesh[1]
+
+
+def _has_standby(job: JobState) -> bool:
+    return any(its.ready and not its.num_excluded for its in standby_nodes(job))
+
+
+def _relieve(
+    known: SlowRanks,
+    ranks: Sequence[int],
+    others: Sequence[RankWork],
+    remedy: Remedy | None,
+    job: JobState,
+    now_s: float,
+) -> tuple[SlowRanks, SlownessReport]:
+    """Report the slow ranks of a node, and note the remedy. Without one, exclude a very slow slot.
+
+    Args:
+        ranks: the slowest one comes first.
+        others: the normal ranks in the stage of the slowest one.
+    """
+    plan = job.plan
+    assert plan is not None
+    member, last = plan.members[ranks[0]], known.attempts.get(ranks[0])
+    is_new_process = last is not None and last.worker != member.worker
+    notes = []
+    if last is not None and remedy is Remedy.READMIT:
+        notes.append(f"it was slow on {last.worker.node}, too, so its work is to blame")
+    elif len(ranks) > 1 and plan.num_nodes > 1:
+        notes.append(f"{len(ranks)} ranks of this node are slow, so check the machine")
+    elif is_new_process and remedy is not Remedy.NEW_PROCESS:
+        notes.append("a new process has not helped")
+    if known.replaces and remedy is None and plan.num_nodes > 1:
+        notes.append("no standby node can take over")
+    text = _describe([known.work[rank] for rank in ranks], others, plan, notes)
+    report = SlownessReport(tuple(sorted(ranks)), text, member.worker, remedy)
+    known = replace(known, slow={**known.slow, **dict.fromkeys(ranks, plan.generation)})
+    if remedy is not None:
+        count = {Remedy.NEW_PROCESS: 1, Remedy.OTHER_NODE: len(ranks), Remedy.READMIT: 0}[remedy]
+        new = {rank: Attempt(remedy, plan.members[rank].worker, now_s) for rank in ranks[:count]}
+        return replace(known, attempts={**known.attempts, **new}), report
+    is_very_slow = known.work[member.rank].compute_s > VERY_SLOW * _work_s(_usual(others))
+    can_shrink = _can_do_without(job, member.slot)
+    if not (is_new_process and is_very_slow and can_shrink and known.excluded_in is None):
+        return known, report
+    known = replace(
+        known,
+        excluded_in=plan.generation,
+        slow=_without(known.slow, [member.rank]),
+        attempts=_without(known.attempts, [member.rank]),
+    )
+    return known, report._replace(exclude=member.slot)
+
+
+def _can_do_without(job: JobState, slot: Slot) -> bool:
+    """Return whether the job has enough ranks and nodes without this slot, and keeps its state."""
+    plan = job.plan
+    assert plan is not None
+    if plan.mesh is not None or not _may_have_replicas(plan):
+        return False
+    num_nodes = plan.num_nodes - (len(plan.ranks_on(slot.node)) == 1)
+    return plan.world_size > job.min_world_size and num_nodes >= job.config.min_nodes
+
+
+def _describe(
+    slow: Sequence[RankWork], others: Sequence[RankWork], plan: Plan, notes: Sequence[str]
+) -> str:
+    """Return the evidence against the slow ranks of a node. The arguments are those of
+    `_relieve`."""
+    work, usual, slot = slow[0], _usual(others), plan.members[slow[0].rank].slot
+    if work.data_s or usual.data_s:
+        is_data = work.data_s - usual.data_s > (_work_s(work) - _work_s(usual)) / 2
+        notes = ["mostly data loading" if is_data else "mostly computing", *notes]
+    who = f"{describe(from_ranks([its.rank for its in slow]))} on {slot.node}"
+    if len(slow) == 1 and slot.local_rank != work.rank:
+        who += f" (local rank {slot.local_rank})"  # this names the GPU
+    stage = f" of stage {_stage_of(work.rank, plan)}" if plan.mesh and plan.mesh[0] > 1 else ""
+    return (
+        f"{who} {'is' if len(slow) == 1 else 'are'} slow: {1000 * _work_s(work):.0f} ms of work in "
+        f"a step, the other ranks{stage} need {1000 * _work_s(usual):.0f} ms"
+    ) + (f" ({'; '.join(notes)})" if notes else "")
+
+
+# ---------------------------------------------------------------- helpers
+
+
+def _work_s(work: RankWork) -> float:
+    return work.data_s + work.compute_s
+
+
+def _by_node(ranks: Iterable[int], plan: Plan) -> dict[str, list[int]]:
+    found: dict[str, list[int]] = {}
+    for rank in ranks:
+        found.setdefault(plan.members[rank].slot.node, []).append(rank)
+    return found
+
+
+def _without(by_rank: Mapping[int, _Value], ranks: Sequence[int]) -> dict[int, _Value]:
+    return {rank: value for rank, value in by_rank.items() if rank not in ranks}

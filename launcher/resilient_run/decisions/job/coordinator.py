@@ -1,0 +1,909 @@
+"""The decisions of the leader: who is in the next generation, and what must be done to start it.
+
+Theory of operation
+-------------------
+
+A job is a sequence of *generations*. Within a generation, the ranks and their process groups stay
+the same. A fault ends the generation, but the surviving processes keep the training state in their
+memory. The coordinator then publishes a *plan* for the next generation. The plan says which worker
+has which rank, from which step the training continues, and which ranks have the state of this step.
+
+Everything is one pure function, `step(state, event, now_s) -> Decision`. The agent feeds it with
+events and carries out the effects that it returns. `TABLE` names the handler of each event in each
+phase. A handler records what the event says, and reacts if the reaction depends on this event
+alone. Some decisions depend on all ranks: whether every rank has reported, whether every dead rank
+has a replacement, or whether a time limit has passed. These decisions are in transitions.py, and
+are made after every event.
+
+The job has at most one *wait* at a time: a value with a name and a time limit (`model.Wait`). When
+this limit has passed, the agent feeds `TimePassed`. There is no other timer.
+
+    FORMING ──► RESTORING ──► RUNNING ──► CLOSED
+                 ▲     │         │
+                 │     └──► STOPPING ◄┘
+                 └─ COLLECTING ◄┘
+
+FORMING: The job waits for its nodes, and starts a worker in each slot. The first generation begins
+when the workers have reached the train function. An unmodified script has no train function, so it
+runs in this phase, and all its processes are restarted after a fault (script.py).
+
+RESTORING: The ranks create their process groups. Ranks that lack the state receive it from other
+ranks, or read a checkpoint. A fault in this phase leads to STOPPING, like a fault in the training.
+
+RUNNING: The ranks train, and need no decision for a step. The phase ends with a fault, with a
+planned change such as a scale-up or a drain, or when the train function has returned on every rank.
+
+STOPPING: The generation is aborted. Each rank leaves the train function, and reports which copies
+of the state it has. A rank that does not leave in time is killed. Then policy.py chooses the root
+cause, and decides whether the job continues.
+
+COLLECTING: The coordinator waits for replacements, and chooses the next members and the resume
+point (recovery.py). If the job ends instead, a worker may first write the newest step to disk
+(ending.py).
+
+CLOSED: The outcome is decided. The job waits for its processes to end, and kills the late ones.
+
+The decisions keep the following promises, and the simulator checks their consequences
+(tests/simulation/checks). invariants.py checks the state itself after every event.
+
+1. A decision depends only on the arguments of `step`. So the journal is enough to repeat all
+   decisions of a real job.
+2. No plan is published while the last generation may still train on unreachable nodes. Two
+   generations would otherwise write different states for the same step.
+3. The root cause is chosen only when every rank has reported or is dead. With half of the reports,
+   a broken connection would look like the cause of the death that broke it.
+4. The resume point is the newest step of which every shard is available. It is computed from the
+   reported copies, because an aborted collective may have completed on only some of the ranks.
+5. If an unreachable node may have a newer step, the job waits for it for a limited time. A short
+   network fault would otherwise lose committed steps.
+6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
+   would have other parameters than its replicas.
+7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
+   next committed step, when other ranks have the state too.
+8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
+   debugger can.
+9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
+   deaths in each slot, and the generations without progress. A failure whose code does not run
+   again counts as repeated at any later step, so a job that keeps skipping code is never done.
+10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
+11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
+    holds is on disk.
+12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one.
+13. A node is excluded only after a comparison with other nodes (machines.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.events import Event
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
+    INSIDE,
+    NEEDS_RANK,
+    SIGKILL_STATUS,
+    BadCheckpoint,
+    Config,
+    FaultKind,
+    Outcome,
+    Phase,
+    Status,
+    WaitKind,
+    Worker,
+)
+from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, union
+from resilient_run.decisions.draft import DecisionDraft, describe_status, without
+from resilient_run.decisions.faults import stalls
+from resilient_run.decisions.faults.policy import explain, root_cause
+from resilient_run.decisions.job import (
+    inspection,
+    invariants,
+    late_workers,
+    machines,
+    records,
+    slow_remedies,
+)
+from resilient_run.decisions.job.ending import note_written
+from resilient_run.decisions.job.orders import (
+    SIGTERM,
+    abort,
+    count,
+    exclude,
+    kill_hung,
+    kill_late,
+    staff,
+    terminate_all,
+)
+from resilient_run.decisions.job.recovery import continue_from
+from resilient_run.decisions.job.script import avoid_node, stop_script
+from resilient_run.decisions.job.stop_requests import handle_command, handle_request, release_asked
+from resilient_run.decisions.job.transitions import advance, is_held_outside
+from resilient_run.decisions.members.membership import excluded_ranks
+from resilient_run.decisions.state import Decision, JobState, WorkerState, unranked_state_of
+
+LOST_DEVICE = "it can no longer use its device"
+UNVERIFIED = "its state may be corrupted"
+ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
+
+
+def initial(config: Config) -> JobState:
+    """Return the state of a new job.
+
+    Raises:
+        ConfigError: an option is out of range, or the timeouts are not in order.
+    """
+    config.check()
+    return JobState(config)
+
+
+def step(state: JobState, event: Event, now_s: float) -> Decision:
+    """Return the new state and the effects of an event.
+
+    Args:
+        now_s: the monotonic clock of the caller, which never goes back.
+
+    Returns:
+        The effects in their order: AnnouncePlan comes before the start of its workers, and
+        DumpStacks before the abort. After Finish, nothing more is decided.
+    """
+    if state.finished:
+        return Decision(state, reason="the job has ended")
+    draft = DecisionDraft(state, now_s)
+    TABLE[type(event)][state.phase](draft, event)
+    if not _is_one_of_many(state, draft, event):
+        advance(draft)
+    release_asked(draft)
+    records.note_decision(draft, state, event)
+    after = draft.state
+    invariants.check(state, after, now_s)
+    return Decision(
+        after,
+        tuple(draft.effects),
+        after.deadline_s,
+        "; ".join(draft.reasons) or "noted",
+        tuple(draft.noted),
+        after.root_cause if after.root_cause is not state.root_cause else None,
+        after.wait if after.wait != state.wait else None,
+    )
+
+
+def _is_one_of_many(before: JobState, draft: DecisionDraft, event: Event) -> bool:
+    """Return whether the job waits for its first workers, and one of them that is not the last has
+    got ready.
+
+    To look for a plan takes time for every node. If it were done for each of these workers, the
+    start would be quadratic in the size of the job.
+    """
+    state, roster = draft.state, draft.state.roster
+    if not isinstance(event, ev.WorkerReady) or state.plan is None or draft.expired:
+        return False
+    is_same = state.waits_for(WaitKind.WORKERS) and state.parallel is before.parallel
+    starting = roster.starting & ~roster.killed & ~excluded_ranks(state.excluded, state.plan)
+    return is_same and bool(starting) and event.worker not in state.unranked
+
+
+Handler = Callable[[DecisionDraft, Any], None]
+
+
+def _ignore(draft: DecisionDraft, event: Event) -> None:
+    """Do nothing, because the event has no consequence in this phase."""
+
+
+# ---------------------------------------------------------------- nodes, stores, clocks
+
+
+def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
+    """Add a node, with the workers that it already runs."""
+    state, node = draft.state, event.node
+    if node in state.nodes:
+        if state.incarnations.get(node) == event.incarnation:
+            return
+        # The agent of this node has restarted, and its old workers are gone. Handle their loss
+        # first, or the coordinator would wait for processes that do not exist.
+        gone = ev.NodeLeft(
+            node, "its agent has restarted", state.incarnations.get(node, 0), certain=False
+        )
+        _node_left(draft, gone)
+    first = not draft.state.nodes
+    numbers = [report.worker.number for report in event.workers]
+    draft.set(
+        nodes={**draft.state.nodes, node: event.num_slots},
+        incarnations={**draft.state.incarnations, node: event.incarnation},
+        in_memory={**draft.state.in_memory, node: event.in_memory},
+        next_number=max([draft.state.next_number - 1, *numbers]) + 1,
+        serving_node=node if event.serves else state.serving_node,
+    )
+    ranks = _ranks_on(draft, node)
+    inside = 0
+    for report in event.workers:
+        known = unranked_state_of(report)
+        draft.own_unranked()[report.worker] = replace(
+            known, state_copies=draft.usable(known.state_copies, known.generation)
+        )
+        if draft.state.is_current(known.generation):
+            # A rank of the last generation is back, and knows whether this generation has committed
+            # a step.
+            draft.set_generation(commit_status_unknown=False)
+            if known.status in INSIDE:
+                inside |= _rank_bit(draft, report.worker)
+            if _is_beyond_resume_point(draft, report.step):
+                draft.count_step(report.step)
+    draft.know_progress(event)
+    draft.set(managed=draft.state.managed or event.managed)
+    draft.set(is_young=draft.state.is_young and not event.in_memory)
+    _ask_for_mesh(draft, event.parallel)
+    roster = draft.state.roster
+    # The report of the node lists its ranks that are still in the generation. All its other ranks
+    # have left the generation, and cannot train any more.
+    draft.cannot_train(ranks & ~inside)
+    draft.set(
+        roster=replace(roster, lost=roster.lost & ~ranks),
+        unreachable_nodes=draft.state.unreachable_nodes - {node},
+    )
+    draft.why(f"node {node} joined with {event.num_slots} slots")
+    records.note_joined(draft, event)
+    machines.note_joined(draft, node)
+    if draft.state.phase is Phase.FORMING and draft.state.plan is None:
+        if first and not draft.state.stores:
+            draft.do(ev.OpenStore(draft.state.num_restarts))
+    elif draft.state.phase in (Phase.RUNNING, Phase.COLLECTING, Phase.FORMING):
+        staff(draft, node)
+
+
+def _joined_closed(draft: DecisionDraft, event: ev.NodeJoined) -> None:
+    """Note which ranks of a returning node have left the last generation.
+
+    The end of the job waits until no rank can still be training.
+    """
+    inside = [
+        report.worker
+        for report in event.workers
+        if report.status in INSIDE and draft.state.is_current(report.generation)
+    ]
+    out = _ranks_on(draft, event.node) & ~union(_rank_bit(draft, worker) for worker in inside)
+    draft.cannot_train(out)
+
+
+def _left_closed(draft: DecisionDraft, event: Leaving | ev.Alike) -> None:
+    """Note that these ranks have left the last generation, so that the end of the job need not wait
+    for them."""
+    if isinstance(event, ev.Alike):
+        generation, out = event.event.generation, from_spans(event.ranks)
+    else:
+        generation, out = event.generation, _rank_bit(draft, event.worker)
+    if draft.state.is_current(generation):
+        draft.cannot_train(out)
+
+
+def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
+    """Remove a node, and abort the generation if the node had ranks in it."""
+    state, node = draft.state, event.node
+    if state.incarnations.get(node, 0) != event.incarnation:
+        return
+    if node not in state.nodes:
+        # The lease of this node had ended before. The event only says something new if the
+        # processes of the node are known to be gone.
+        if event.certain:
+            _is_dead(draft, node)
+        return
+    draft.set(
+        nodes={n: slots for n, slots in state.nodes.items() if n != node},
+        in_memory={n: held for n, held in state.in_memory.items() if n != node},
+        drain_requested_nodes=state.drain_requested_nodes - {node},
+        leaving_nodes=state.leaving_nodes - {node},
+        released_nodes=state.released_nodes - {node},
+        release_requests=without(state.release_requests, [node]),
+    )
+    inspection.forget_test(draft, node)
+    if node not in state.released_nodes:
+        draft.set(losses={**state.losses, node: state.losses.get(node, 0) + 1})
+    ranks = _ranks_on(draft, node)
+    roster = draft.state.roster
+    lost = draft.state.workers_of(ranks & roster.alive)
+    if draft.state.phase is not Phase.CLOSED:
+        draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=event.note)
+    unranked = [w for w in draft.state.unranked if w.node == node]
+    has_copies = state.memory_of(node) or any(state.unranked[w].may_hold for w in unranked)
+    if not event.certain and (lost or has_copies):
+        # Only the lease has ended. The ranks of this node may still train and commit steps, so
+        # their state may become newer than all other copies.
+        draft.set(unreachable_nodes=state.unreachable_nodes | {node}, cut_off_s=draft.now_s)
+        training = state.generation.ranks_possibly_training | (ranks & roster.inside)
+        draft.set_generation(ranks_possibly_training=training)
+    draft.set(roster=replace(roster, lost=roster.lost | ranks))
+    draft.drop([*lost, *unranked])
+    if lost:
+        _lose_ranks(draft, node)
+    else:
+        _abort_without_donors(draft, unranked)
+
+
+def _lose_ranks(draft: DecisionDraft, node: str) -> None:
+    """End the generation, because ranks have gone with this node."""
+    state = draft.state
+    # The lost ranks may have written a checkpoint that no remaining rank knows of.
+    draft.set_recovery(scan_needed=True)
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"node {node} is lost")
+    elif state.phase is Phase.FORMING and not state.managed:
+        # An unmodified script cannot continue without some of its ranks. End all of them, so that
+        # the script can start again.
+        draft.set(root_cause=root_cause(state.recovery.faults))
+        stop_script(draft, f"node {node} is lost")
+
+
+def _is_dead(draft: DecisionDraft, node: str) -> None:
+    """Note that a node whose lease had ended is gone: it does not train any more, and does not
+    return."""
+    state = draft.state
+    if node in state.unreachable_nodes:
+        draft.set(unreachable_nodes=state.unreachable_nodes - {node})
+        draft.cannot_train(_ranks_on(draft, node))
+        draft.why(f"all processes of node {node} are known to be gone")
+
+
+def _rank_bit(draft: DecisionDraft, worker: Worker) -> Ranks:
+    """Return the rank of the worker in the last plan as a set, even if its node was lost."""
+    rank = draft.state.plan.rank_of(worker) if draft.state.plan else None
+    return 0 if rank is None else bit(rank)
+
+
+def _ranks_on(draft: DecisionDraft, node: str) -> Ranks:
+    return from_ranks(draft.state.plan.ranks_on(node)) if draft.state.plan else 0
+
+
+def _store_opened(draft: DecisionDraft, event: ev.StoreOpened) -> None:
+    stores = {**draft.state.stores, event.generation: (event.host, event.port)}
+    draft.set(stores=stores)
+
+
+def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
+    draft.set(usual_step_s=event.usual_step_s)
+
+
+def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
+    """Extend the time limit of the wait by the delay. Otherwise ranks could be killed for not
+    obeying an order that they could not read."""
+    wait = draft.state.wait
+    if wait is not None and wait.until_s is not None:
+        draft.set(wait=replace(wait, until_s=wait.until_s + event.delay_s))
+        draft.limit_wait()
+        draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
+
+
+def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
+    """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
+    if event.attempt:
+        draft.see_on_disk(event.step)
+        note_written(draft, event)
+        return
+    if event.step in draft.state.damaged_steps:
+        return  # this look began before the damage was found
+    draft.see_on_disk(event.step)
+    recovery = draft.state.recovery
+    if recovery.scan_worker == event.worker and event.note:
+        draft.set_recovery(scan_worker=None, scan_problems=(*recovery.scan_problems, event.note))
+    elif recovery.scan_worker == event.worker:
+        draft.set_recovery(scan_worker=None, scan_needed=False, scan_done=True)
+
+
+def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
+    """Note which checkpoints the memory of a node has."""
+    draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
+    draft.set(is_young=draft.state.is_young and not event.state_copies)
+
+
+def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
+    """Exclude a slot that has failed a health check, and abort the generation if the slot has a
+    rank."""
+    if event.slot in draft.state.excluded:
+        machines.note_health(draft, event.slot, is_healthy=False)
+        return
+    unhealthy = draft.state.unhealthy | {event.slot}
+    draft.set(excluded=draft.state.excluded | {event.slot}, unhealthy=unhealthy)
+    draft.do(ev.ExcludeSlot(event.slot, event.note))
+    # A worker that waits for this slot can never get a rank.
+    warm = [w for w, known in draft.state.unranked.items() if known.slot == event.slot]
+    draft.kill(sorted(warm), "its slot is excluded")
+    plan = draft.state.plan
+    has_rank = plan is not None and plan.has_slot(event.slot)
+    if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"slot {event.slot} is excluded: {event.note}")
+
+
+def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
+    """Let the slot have a rank again, unless it was excluded for another reason."""
+    slots = frozenset({event.slot})
+    if machines.note_health(draft, event.slot, is_healthy=True):
+        return
+    if slots & draft.state.unhealthy:
+        draft.set(excluded=draft.state.excluded - slots, unhealthy=draft.state.unhealthy - slots)
+        draft.why(f"slot {event.slot} passes its health check again")
+
+
+# ---------------------------------------------------------------- workers that are well
+
+
+def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
+    """Note that a worker has reached the train function. The first one shows that the script has
+    one."""
+    known = draft.state.worker(event.worker)
+    if known is None or known.status is not Status.STARTING:
+        return
+    draft.know(persisted_step=event.persisted_step)
+    _ask_for_mesh(draft, event.parallel)
+    _note_timeout(draft, event.timeout_s)
+    draft.change(event.worker, status=Status.READY)
+    if draft.state.phase is Phase.FORMING and not draft.state.managed:
+        draft.set(managed=True)
+        draft.why("the script has a train function")
+
+
+def _note_timeout(draft: DecisionDraft, timeout_s: float) -> None:
+    if timeout_s > draft.state.script_timeout_s:
+        draft.set(script_timeout_s=timeout_s)
+
+
+def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
+    """Keep the meshes that the first worker asks for. After the first plan, the mesh options are
+    fixed."""
+    plan = draft.state.plan
+    if draft.state.parallel is None and (plan is None or not plan.first_world_size):
+        draft.set(parallel=parallel)
+
+
+# The handlers below take a set of ranks, because many ranks of a generation report the same event.
+
+RanksHandler = Callable[[DecisionDraft, Any, Ranks], None]
+Leaving = ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
+
+
+def _of_ranks(handler: RanksHandler) -> Handler:
+    """Make a handler for the event of one rank, or of many ranks, of the current generation.
+
+    The same code handles both, so that one event for many ranks has the same effect as many events.
+    Events of an older generation are ignored.
+    """
+
+    def handle(draft: DecisionDraft, event: ev.MemberEvent | ev.WorkerFailed | ev.Alike) -> None:
+        reported = event.event if isinstance(event, ev.Alike) else event
+        if not isinstance(event, ev.Alike) and reported.worker in draft.state.unranked:
+            # The node of this worker was lost, so the worker has no rank, whatever the plan says.
+            _unranked_left(draft, reported)
+            return
+        plan = draft.state.plan
+        if plan is None or not draft.state.is_current(reported.generation):
+            return
+        if isinstance(event, ev.Alike):
+            handler(draft, reported, from_spans(event.ranks) & full(plan.world_size))
+        elif (rank := plan.rank_of(reported.worker)) is not None:
+            handler(draft, reported, bit(rank))
+
+    return handle
+
+
+def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFailed) -> None:
+    """Note that a worker without a rank has left the generation that it was in.
+
+    Its node had been lost, so another worker has its rank. But its copy of the state may be needed.
+    """
+    known = draft.state.unranked[reported.worker]
+    if not isinstance(reported, Leaving):
+        return
+    if known.status not in INSIDE or reported.generation != known.generation:
+        return
+    draft.know(reported.step, reported.persisted_step)
+    state_copies = draft.usable(reported.state_copies, reported.generation)
+    draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
+    if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
+        draft.kill([reported.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.state.is_current(reported.generation):
+        draft.cannot_train(_rank_bit(draft, reported.worker))
+        draft.set_generation(is_step_known=True)
+
+
+@_of_ranks
+def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.entered, Status.JOINED)
+    draft.set_generation(has_devices=event.has_device)
+
+
+@_of_ranks
+def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
+    draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
+    _note_timeout(draft, event.timeout_s)
+
+
+@_of_ranks
+def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> None:
+    """Note a step that the generation has committed."""
+    draft.know(event.step)
+    draft.count_step(event.step)
+
+
+def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
+    """Return whether the generation has committed this step. The event of its first step may be
+    lost, but the number of steps that a rank reports later shows it too."""
+    return draft.state.plan is not None and step > draft.state.plan.resume_point.step
+
+
+@_of_ranks
+def _finished(draft: DecisionDraft, event: ev.WorkerFinished, ranks: Ranks) -> None:
+    if _leave(draft, event, ranks, Status.FINISHED):
+        draft.set_generation(finished_step=max(draft.state.generation.finished_step, event.step))
+
+
+def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
+    """Note that these ranks have left the current generation. Return those that were still in
+    it."""
+    roster = draft.state.roster
+    ranks &= roster.inside
+    if ranks:
+        draft.know(event.step, event.persisted_step)
+        draft.set_generation(is_step_known=True)
+        if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
+            draft.count_step(event.step)
+        draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
+    return ranks
+
+
+# ---------------------------------------------------------------- workers that are not
+
+
+@_of_ranks
+def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
+    """Note that ranks have left after an abort. An abort that the coordinator has not ordered came
+    from a pause or from the agent of the node, so the other ranks have to leave too."""
+    left = _leave(draft, event, ranks, Status.READY)
+    if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        reason = draft.state.generation.pause_reason
+        abort(draft, reason or f"worker {event.worker} has left its generation")
+
+
+@_of_ranks
+def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
+    """Note that the train function of a rank has raised, and abort the generation."""
+    if not _leave(draft, event, ranks, Status.READY):
+        return
+    if event.kind is FaultKind.CORRUPTED:
+        _discard_state(draft, event)
+        return
+    if event.kind is FaultKind.COLLECTIVE and (reason := draft.state.generation.pause_reason):
+        if draft.state.phase is Phase.RUNNING:  # a rank that has paused has closed its connections
+            abort(draft, reason)
+        return
+    draft.fault(event.kind, event.worker, event.step, error=event.error)
+    if event.error.checkpoint is not None:
+        _doubt_disk(draft, event.error.checkpoint)
+    if event.error.ends_process:
+        draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
+    if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
+        # This fault may be only the consequence of another one: peers often notice a dead rank by
+        # its broken connection before the agent reports the death. judge() finds the root cause
+        # later.
+        what = "a collective was interrupted" if event.in_collective else event.error.type_name
+        abort(draft, f"rank {draft.state.rank_of(event.worker)}: {what}")
+
+
+def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:
+    """Forget what is known of the disk, so that a worker has to look at it again."""
+    damaged = {*draft.state.damaged_steps, *[bad.step] * bad.is_damaged}
+    draft.set(persisted_step=None, damaged_steps=tuple(sorted(damaged)))
+    draft.set(doubted_step=max(draft.state.doubted_step, bad.step))
+    draft.set_recovery(scan_needed=True)
+
+
+def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
+    """Exclude the ranks with a wrong state, and let the job return to the last verified step.
+
+    The gradients of these ranks have reached all other ranks, and any variable of the script may
+    depend on them. So all ranks get new processes, which continue from a checkpoint.
+    """
+    state, mismatch = draft.state, event.error.mismatch
+    assert state.plan is not None and mismatch is not None
+    if any(fault.kind is FaultKind.CORRUPTED for fault in state.recovery.faults):
+        return  # every rank reports the same mismatch
+    wrong = [member for member in state.plan.members if member.rank in mismatch.wrong_ranks]
+    worker = wrong[0].worker if wrong else event.worker
+    draft.fault(FaultKind.CORRUPTED, worker, event.step, error=event.error)
+    for member in wrong:
+        draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
+    slots = {member.slot for member in wrong}
+    draft.set(mismatch=mismatch, excluded=state.excluded | slots, unhealthy=state.unhealthy - slots)
+    # A node that is unreachable now may return later with a copy of an unverified step.
+    continue_from(draft, state.plan.generation + 1, mismatch.verified_step)
+    draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"{mismatch}, so the job returns to the last verified checkpoint")
+
+
+def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process in RUNNING, RESTORING, STOPPING and COLLECTING."""
+    known = draft.state.worker(event.worker)
+    if known is None:
+        return
+    draft.know(event.step, event.persisted_step)
+    member = draft.member(event.worker)
+    if member is None:
+        _lose_unranked(draft, event, known)
+        return
+    draft.set_generation(is_step_known=True)
+    if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
+        draft.count_step(event.step)
+    # If the coordinator has killed the process, its end is the consequence of a fault, and no new
+    # fault.
+    if not known.killed:
+        draft.fault(
+            FaultKind.DIED,
+            event.worker,
+            event.step,
+            began_s=draft.time_ago(event.age_s),
+            status=event.status,
+            note=event.note,
+            error=event.error,
+            place=event.place,
+            in_section=event.in_section,
+        )
+    draft.drop([event.worker])
+    phase = draft.state.phase
+    if phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"rank {member.rank} {describe_status(event.status)}")
+    elif phase is Phase.COLLECTING and not known.killed and draft.state.outcome is not Outcome.DONE:
+        # judge() has already run in this recovery, so this death must be counted here.
+        count(draft, draft.state.recovery.faults[-1:])
+        draft.set(root_cause=draft.state.root_cause or root_cause(draft.state.recovery.faults))
+
+
+def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> None:
+    """Handle the end of a spare, or of a replacement that has no rank yet."""
+    draft.drop([event.worker])
+    _abort_without_donors(draft, [event.worker])
+    if known.killed:
+        return
+    draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
+    if known.slot is None and event.status == NEEDS_RANK:
+        # Every other spare would end at the same line of the script.
+        draft.set(can_have_spares=False)
+    elif known.slot is None:
+        draft.set_generation(num_spare_deaths=draft.state.generation.num_spare_deaths + 1)
+    else:
+        deaths = {**draft.state.deaths, known.slot: draft.state.deaths.get(known.slot, 0) + 1}
+        draft.set(deaths=deaths)
+        if deaths[known.slot] >= draft.state.config.max_deaths_per_slot:
+            exclude(draft, [known.slot])
+    if draft.state.phase is Phase.RUNNING:
+        staff(draft, event.worker.node)
+
+
+def _abort_without_donors(draft: DecisionDraft, gone: Iterable[Worker]) -> None:
+    """Abort the generation if one of these workers was to give its state to a rank. The rank would
+    wait for it for ever."""
+    plan = draft.state.plan
+    if plan is None or not plan.donors or draft.state.phase is not Phase.RESTORING:
+        return
+    if {worker for worker, _ in plan.donors}.intersection(gone):
+        abort(draft, "a process that was to send its part of the state has ended")
+
+
+def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process before the first generation has begun."""
+    known = draft.state.worker(event.worker)
+    if known is None:
+        return
+    draft.know(event.step, event.persisted_step)
+    if draft.member(event.worker) is None:
+        _lose_unranked(draft, event, known)
+        return
+    # An unmodified script may end its processes one after the other, so exit code 0 is no fault.
+    if known.killed or (event.status == 0 and not draft.state.managed):
+        draft.drop([event.worker])
+        return
+    draft.fault(
+        FaultKind.DIED,
+        event.worker,
+        event.step,
+        began_s=draft.time_ago(event.age_s),
+        status=event.status,
+        note=event.note,
+        error=event.error,
+    )
+    draft.set(root_cause=root_cause(draft.state.recovery.faults))
+    draft.drop([event.worker])
+    if draft.state.managed:
+        # No rank trains yet, so only this worker is replaced.
+        count(draft, draft.state.recovery.faults[-1:])
+        if event.status == 0:
+            draft.why("a process ended with exit code 0 before it called the train function")
+    else:
+        rank = draft.state.recovery.faults[-1].rank
+        stop_script(draft, f"rank {rank} {describe_status(event.status)}")
+        if not event.optimizer_steps:
+            avoid_node(draft, event.worker.node)
+
+
+def _exited_closed(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Handle the end of a process after the outcome of the job was decided."""
+    draft.cannot_train(_rank_bit(draft, event.worker))
+    known = draft.state.worker(event.worker)
+    if known is None:
+        return
+    member = draft.member(event.worker)
+    draft.drop([event.worker])
+    failed = event.status != 0 and not known.killed and member is not None
+    if failed and draft.state.scripts_go_on:
+        draft.fault(
+            FaultKind.DIED,
+            event.worker,
+            event.step,
+            status=event.status,
+            note="after main() had returned",
+            error=event.error,
+        )
+        _fail_closed(draft)
+
+
+def _fail_closed(draft: DecisionDraft) -> None:
+    """End all processes, because one script has failed after the training. Any launcher does
+    this."""
+    draft.set(root_cause=draft.state.recovery.faults[-1])
+    draft.set_ending(outcome=Outcome.SCRIPT_FAILED, scripts_go_on=False)
+    terminate_all(draft, SIGTERM)
+
+
+def _hung_closed(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle ranks that were told that the training is over, and do not return from main()."""
+    known = ((worker, draft.state.worker(worker)) for worker in event.workers)
+    living = [worker for worker, k in known if k and not k.killed]
+    if not draft.state.is_current(event.generation) or not draft.state.scripts_go_on or not living:
+        return
+    draft.do(ev.DumpStacks(tuple(living)))
+    details = {"began_s": draft.time_ago(event.age_s), "status": SIGKILL_STATUS, "note": event.note}
+    draft.faults(FaultKind.HUNG, living, event.step, **details)
+    draft.kill(living, "does not return from main()")
+    _fail_closed(draft)
+
+
+def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle the first report that ranks make no progress: read all stacks, then abort the
+    generation."""
+    if not draft.state.is_current(event.generation) or not event.workers:
+        return
+    if stalls.is_debugged(draft):
+        draft.why("a rank is in a debugger")
+        return
+    roster = draft.state.roster
+    draft.know(event.step)
+    if _is_beyond_resume_point(draft, event.step):
+        draft.count_step(event.step)
+    began_s = draft.time_ago(event.age_s)
+    draft.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=began_s, note=event.note)
+    draft.do(ev.DumpStacks(tuple(draft.state.workers_of(roster.alive & ~roster.killed))))
+    # A process under SIGSTOP cannot leave the generation. To wait for it would only delay the
+    # others, so kill it now. But if all ranks inside are stopped, they may have the only copies of
+    # the state. Then they get the usual time, because somebody may continue them.
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
+    if stopped and stopped != inside:
+        kill_hung(draft, stopped, "stopped")
+    abort(draft, "no progress during the hang timeout")
+
+
+def _still(draft: DecisionDraft, event: ev.WorkersStill) -> None:
+    hung = stalls.note(draft, event)
+    if hung is not None and draft.state.phase is not Phase.STOPPING:
+        _hung(draft, hung)
+
+
+def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle WorkersHung while the generation is being aborted, because another node reported a
+    fault first.
+
+    A rank under SIGSTOP cannot leave the generation, so kill it now instead of waiting for the
+    interrupt timeout. But do not kill the ranks with the only copies of the state.
+    """
+    inside = draft.inside()
+    stopped = draft.bits(event.stopped) & inside
+    if not stopped or not draft.state.is_current(event.generation) or not draft.state.managed:
+        return
+    if stopped != inside or is_held_outside(draft.state):
+        kill_hung(draft, stopped, "stopped")
+
+
+def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
+    """Handle workers that hang before they reach the train function."""
+    known = ((w, draft.state.worker(w)) for w in event.workers)
+    living = [w for w, k in known if k and not k.killed and k.status is Status.STARTING]
+    if not draft.state.is_current(event.generation) or not living:
+        return
+    draft.fault(FaultKind.HUNG, living[0], 0, began_s=draft.time_ago(event.age_s), note=event.note)
+    draft.set(root_cause=root_cause(draft.state.recovery.faults))
+    draft.do(ev.DumpStacks(tuple(living)))
+    if not draft.state.managed:
+        stop_script(draft, "no progress during the hang timeout")
+        return
+    kill_late(draft, living, "hung before it reached the train function")
+
+
+def _stacks_read(draft: DecisionDraft, event: ev.StacksRead) -> None:
+    """Keep the stacks until the cause of the fault is decided."""
+    if not draft.state.is_current(event.generation):
+        return
+    draft.set_recovery(stacks=(*draft.state.recovery.stacks, *event.stacks))
+    cause = draft.state.root_cause
+    if cause is not None and cause in draft.state.recovery.faults:
+        # The cause was decided before the stacks came.
+        draft.set(root_cause=explain(draft.state, cause))
+
+
+def _alike(draft: DecisionDraft, event: ev.Alike) -> None:
+    """Handle an event of many ranks with the handler for one rank."""
+    TABLE[type(event.event)][draft.state.phase](draft, event)
+
+
+# ---------------------------------------------------------------- the table
+
+_ORDER = tuple(Phase)  # forming, running, stopping, collecting, restoring, closed
+
+
+def _row(*handlers: Handler) -> dict[Phase, Handler]:
+    assert len(handlers) == len(_ORDER)
+    return dict(zip(_ORDER, handlers, strict=True))
+
+
+def _always(handler: Handler) -> dict[Phase, Handler]:
+    return _row(*[handler] * len(_ORDER))
+
+
+_no: Handler = _ignore
+
+# fmt: off
+TABLE: dict[type[Any], dict[Phase, Handler]] = {
+    #   forming       running       stopping      collecting    restoring     closed
+    ev.NodeJoined: _row(
+        _node_joined, _node_joined, _node_joined, _node_joined, _node_joined, _joined_closed),
+    ev.NodeLeft: _always(_node_left),
+    ev.StoreOpened: _always(_store_opened),
+    ev.WorkerReady: _row(
+        _ready,       _ready,       _ready,       _ready,       _ready,       _no),
+    ev.WorkerJoined: _row(
+        _no,          _no,          _no,          _no,          _joined,      _no),
+    ev.WorkerRestored: _row(
+        _no,          _no,          _no,          _no,          _restored,    _no),
+    ev.WorkerStepped: _row(
+        _no,          _stepped,     _stepped,     _stepped,     _stepped,     _no),
+    ev.WorkerFinished: _row(
+        _finished,    _finished,    _finished,    _finished,    _finished,    _left_closed),
+    ev.WorkerInterrupted: _row(
+        _interrupted, _interrupted, _interrupted, _interrupted, _interrupted, _left_closed),
+    ev.WorkerFailed: _row(
+        _failed,      _failed,      _failed,      _failed,      _failed,      _left_closed),
+    ev.WorkerExited: _row(
+        _exited_forming, _exited,   _exited,      _exited,      _exited,      _exited_closed),
+    ev.WorkersHung: _row(
+        _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
+    ev.WorkersStill: _row(
+        late_workers.note_still, _still, _still,  late_workers.note_still, _still, _no),
+    ev.CheckpointsInMemory: _always(_in_memory),
+    ev.StacksRead: _always(_stacks_read),
+    ev.WorkMeasured: _always(_no),
+    ev.WorkerSlow: _row(
+        _no, slow_remedies.begin,   _no,          _no,          _no,          _no),
+    ev.PaceMeasured: _always(_pace),
+    ev.HealthCheckFailed: _row(
+        _health,      _health,      _health,      _health,      _health,      _no),
+    ev.HealthRestored: _always(_healthy),
+    ev.HealthNoted: _always(_no),
+    ev.NodeTested: _always(inspection.note_result),
+    ev.Persisted: _row(
+        _persisted,   _no,          _no,          _persisted,   _no,          _no),
+    ev.DrainRequested: _always(handle_request),
+    ev.ReleaseRequested: _always(handle_command),
+    ev.OrdersDelayed: _always(_delayed),
+    ev.TimePassed: _always(_no),
+    ev.Alike: _always(_alike),
+}
+# fmt: on

@@ -1,0 +1,383 @@
+"""The end of a job: the write of its last step, and the end of its processes.
+
+`end` decides the outcome. If memory has a newer step than the disk, the job stays in COLLECTING
+while workers write it. If a write fails, the job keeps its state and tries again until its time is
+over. A job that has finished or was stopped then ends as NOT_SAVED. At last, `close` enters CLOSED,
+and the job finishes when no process is left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import inf
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import INSIDE, Outcome, Phase, Slot, Status, Wait, WaitKind, Worker
+from resilient.protocol.ranks import Ranks, bit, full, iterate
+from resilient.protocol.ranks import count as count_ranks
+from resilient.protocol.resume_point import Whole, is_newer_with, newest_whole
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults.policy import why_not_done
+from resilient_run.decisions.job.orders import kill_if_late, wait_for_killed
+from resilient_run.decisions.members import waits
+from resilient_run.decisions.members.placement import needs_mesh
+from resilient_run.decisions.state import Drain, Ending, JobState
+
+MAX_PAUSE_S = 30
+"""The pause after a failed write grows by one second with each failure, up to this time."""
+
+_CLAIM_THE_DISK = (Outcome.DONE, Outcome.DRAINED)
+"""The outcomes whose exit codes say that the newest step is on disk."""
+
+
+def has_finished(state: JobState) -> bool:
+    """Return whether the train function has returned on every rank."""
+    return state.plan is not None and count_ranks(state.roster.finished) == state.plan.world_size
+
+
+def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
+    """End the job with this outcome. If memory has a newer step than the disk, it is written to
+    disk first."""
+    config = draft.state.config
+    timeout_s = config.last_write_timeout_s if outcome is Outcome.DONE else config.grace_s
+    # A write that is under way continues, even if the outcome changes.
+    ending = draft.state.ending or Ending(outcome)
+    draft.set(ending=replace(ending, outcome=outcome, reason=reason, by_s=draft.now_s + timeout_s))
+    draft.enter(Phase.COLLECTING)
+    if ending.publisher is None:
+        _write_or_close(draft)
+    else:
+        _wait_for_disk(draft, "the last step to be on disk")
+
+
+def cut_short(draft: DecisionDraft, reason: str) -> None:
+    """Correct the outcome of a job whose processes are about to be killed, with all they hold."""
+    state, ending = draft.state, draft.state.ending
+    assert ending is not None
+    if not state.config.persists or state.plan is None or ending.outcome not in _CLAIM_THE_DISK:
+        return
+    has_trained = state.generation.stepped or state.plan.resume_point.step > _on_disk(state)
+    if (draft.inside() and has_trained) or _is_due(state, _last_step(state, state.nodes)):
+        reason = f"{reason}, so the newest step was not written to disk. {_disk_text(state)}"
+        draft.set_ending(outcome=Outcome.NOT_SAVED, reason=reason)
+
+
+def leave_by_s(state: JobState) -> float:
+    """Return the time by which the ranks of a stopping job must have left their generation.
+
+    If they do not leave, the job needs the other half of its time to write a memory
+    checkpoint to disk.
+    """
+    if state.drain is None or not state.config.persists:
+        return inf
+    held = (its for node in state.in_memory for its in state.memory_of(node))
+    is_newer = any(its.step > _on_disk(state) for its in held)
+    return state.drain.write_from_s if is_newer else inf
+
+
+def end_drain(draft: DecisionDraft, drain: Drain) -> None:
+    """End a job that was asked to stop, after its ranks have left the generation.
+
+    Nodes that are cut off or have just returned may have a newer step than all others, and it
+    should be written to disk. The job waits for them for half of its time, and keeps the other half
+    for writing.
+    """
+    state, wait = draft.state, None
+    step = max(newest_held(state), _on_disk(state))
+    if _may_be_newer_elsewhere(state, step):
+        wait = waits.for_newer_step(state, draft.now_s, step, drain.write_from_s)
+    draft.set(wait=wait)
+    if wait is None:
+        end(draft, Outcome.DRAINED, drain.reason)
+
+
+def _may_be_newer_elsewhere(state: JobState, step: int) -> bool:
+    """Return whether nodes that are cut off, or have just returned, may have a newer step that
+    belongs on disk."""
+    returning = any(k.status in INSIDE and not k.killed for k in state.unranked.values())
+    if not state.config.persists or not (returning or state.unreachable_nodes):
+        return False
+    # A rank reports only its first step until it leaves the generation.
+    is_unknown = state.generation.commit_status_unknown or waits.is_out_of_reach(state)
+    is_unheard = state.generation.ranks_possibly_training and not state.generation.is_step_known
+    return step < state.committed_step or is_unknown or bool(is_unheard)
+
+
+# ---------------------------------------------------------------- the last step
+
+
+class _LastStep(NamedTuple):
+    """The newest step that some workers and nodes have together.
+
+    Attributes:
+        writers: for each shard, a worker that has it or can read it.
+        unread: the nodes whose memory is needed, but on which no worker waits. Their shards are
+            missing in `writers`.
+        from_memory: at least one shard must come from a memory checkpoint.
+    """
+
+    whole: Whole
+    writers: list[Worker]
+    unread: set[str]
+    from_memory: bool
+
+
+def newest_held(state: JobState) -> int:
+    """Return the newest whole step that waiting workers have, or 0. With a mesh, a lost shard may
+    be in the memory of their nodes."""
+    last = _last_step(state, _readers(state) if needs_mesh(state) else ())
+    return 0 if last is None else last.whole.step
+
+
+def _waiting_outside(state: JobState) -> list[Worker]:
+    return [
+        worker
+        for worker, known in sorted(state.unranked.items())
+        if not known.killed and known.status in (Status.READY, Status.FINISHED)
+    ]
+
+
+def _readers(state: JobState) -> dict[str, Worker]:
+    """Return a waiting worker for each node that has one. It can read the memory of its node."""
+    waiting = state.workers_of(state.roster.waiting & ~state.roster.killed)
+    return {worker.node: worker for worker in (*_waiting_outside(state), *waiting)}
+
+
+def _last_step(state: JobState, nodes: Iterable[str]) -> _LastStep | None:
+    """Return the newest whole step of the waiting workers and the memories of these nodes."""
+    num_ranks, outside, held = _num_ranks(state), _waiting_outside(state), state.held()
+    held += [(bit(i), state.unranked[w].state_copies) for i, w in enumerate(outside, num_ranks)]
+    in_memory = {node: state.memory_of(node) for node in sorted(nodes)}
+    first_node = num_ranks + len(outside)  # the bits from here on stand for the memories of nodes
+    from_memory = is_newer_with(held, in_memory.values())
+    if from_memory:
+        held += [(bit(i), its) for i, its in enumerate(in_memory.values(), first_node)]
+    newest = newest_whole(held)
+    if newest is None:
+        return None
+    last, names, readers = _LastStep(newest, [], set(), from_memory), [*in_memory], _readers(state)
+    for _, holders in sorted(newest.source_ranks.items()):
+        # The state of a worker may include a section that has run after the memory checkpoint. So
+        # if one shard must come from the checkpoint, all others should come from it, too.
+        places = [names[i] for i in iterate(holders >> first_node)]
+        workers = [readers[node] for node in places if node in readers]
+        workers = workers or _workers_among(state, holders & full(first_node), outside)
+        last.writers.extend(sorted(workers)[:1])
+        last.unread.update(() if workers else places[:1])
+    return last
+
+
+def _workers_among(state: JobState, holders: Ranks, outside: list[Worker]) -> list[Worker]:
+    """Return the first of these ranks, and the workers outside, whose bits follow the ranks."""
+    num_ranks = _num_ranks(state)
+    first = state.workers_of(holders & full(num_ranks))[:1]
+    return first + [outside[place] for place in iterate(holders >> num_ranks)]
+
+
+def _num_ranks(state: JobState) -> int:
+    return state.plan.world_size if state.plan is not None else 0
+
+
+def _on_disk(state: JobState) -> int:
+    return state.persisted_step or 0
+
+
+def _disk_text(state: JobState) -> str:
+    if state.persisted_step is None:
+        return "No checkpoint is known to be on disk"
+    return f"The newest step on disk is {state.persisted_step}"
+
+
+def _is_due(state: JobState, last: _LastStep | None) -> bool:
+    """Return whether this step must be written. A checkpoint of the same step may lack a section,
+    which only its writer can find out."""
+    if last is None or not state.config.persists or last.whole.step < max(_on_disk(state), 1):
+        return False
+    is_written = state.ending is not None and state.ending.is_written
+    return last.whole.step > _on_disk(state) or (last.whole.num_sections > 0 and not is_written)
+
+
+def _write_or_close(draft: DecisionDraft) -> None:
+    """Begin the next attempt to write the last step, or wait for it, or close the job."""
+    state, ending = draft.state, draft.state.ending
+    assert ending is not None
+    newest = _last_step(state, state.nodes)
+    if newest is None or not _is_due(state, newest):
+        _close_without_newer(draft, ending)
+        return
+    step = newest.whole.step
+    if draft.drain_is_over or draft.now_s >= ending.by_s:
+        _give_up(draft, step, ending.problem or "there was no time left")
+        return
+    have_readers = [_start_reader(draft, node) for node in sorted(newest.unread)]
+    last = _last_step(state, _readers(state)) if newest.unread else newest
+    if draft.now_s < ending.retry_s:
+        _wait_for_disk(draft, f"the next attempt to write step {step}", ending.retry_s)
+    elif last is not None and _is_due(state, last):
+        _order_write(draft, ending, last)
+    elif all(have_readers):
+        _wait_for_disk(draft, f"a new worker, which writes step {step} from the memory of its node")
+    else:
+        _give_up(draft, step, "no process can read the memory of its node")
+
+
+def _wait_for_disk(draft: DecisionDraft, text: str, until_s: float = inf) -> None:
+    assert draft.state.ending is not None
+    until_s = min(until_s, draft.state.ending.by_s)
+    draft.set(wait=Wait(WaitKind.LAST_WRITE, text, until_s))
+    draft.limit_wait()
+
+
+def _start_reader(draft: DecisionDraft, node: str) -> bool:
+    """Start a worker on this node, unless one is starting. Return False if no slot is left."""
+    known = (its for worker, its in draft.state.unranked.items() if worker.node == node)
+    if any(its.status is Status.STARTING and not its.killed for its in known):
+        return True
+    # A node that leaves has no slot for a rank any more, but its memory is as good as any other.
+    every = (Slot(node, local_rank) for local_rank in range(draft.state.nodes[node]))
+    slots = [slot for slot in every if slot not in draft.state.excluded]
+    if slots:
+        draft.launch(slots[0], node)
+    return bool(slots)
+
+
+def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
+    """Have the workers write the last step."""
+    whole, writers, _, from_memory = last
+    # A new leader does not know the attempts of the old one, but its clock has another value.
+    # A monotonic clock may have any origin.
+    attempt = max(ending.attempt + 1, int(1000 * abs(draft.now_s)))
+    publisher = writers[0]
+    others = frozenset(writers) - {publisher}
+    draft.set_ending(publisher=publisher, shard_writers=others, attempt=attempt)
+    shards: dict[Worker, list[int]] = {}
+    for shard, writer in enumerate(writers):
+        shards.setdefault(writer, []).append(shard)
+    # The small state of a dead rank is only in memory, and a full disk has refused that of every
+    # rank. A worker on their node passes it on, or else one on the next node.
+    has_left = 0 if ending.num_failures else draft.state.roster.alive
+    lacking = draft.state.workers_of(full(_num_ranks(draft.state)) & ~has_left)
+    readers, ring = _readers(draft.state), list(draft.state.plan.nodes if draft.state.plan else ())
+    following = dict(zip(ring, ring[1:] + ring[:1], strict=True))
+    nodes = {its.node if its.node in readers else following[its.node] for its in lacking}
+    nodes -= {writer.node for writer in writers}
+    shards |= {its: [] for node, its in sorted(readers.items()) if node in nodes}
+    for writer, its in shards.items():
+        what = whole.step, whole.sharding_id, tuple(its)
+        draft.do(ev.Persist(writer, *what, attempt, from_memory, whole.num_sections))
+    _wait_for_disk(draft, f"step {whole.step} to be on disk")
+    draft.why(f"{ending.reason}; writing step {whole.step} to disk")
+
+
+def note_written(draft: DecisionDraft, event: ev.Persisted) -> None:
+    """End the attempt to write the last step, if this answer says that it is over."""
+    ending = draft.state.ending
+    if ending is None or ending.publisher is None or event.attempt != ending.attempt:
+        return
+    if event.note:
+        num_failures = ending.num_failures + 1
+        retry_s = draft.now_s + min(num_failures, MAX_PAUSE_S)
+        draft.set_ending(problem=event.note, num_failures=num_failures, retry_s=retry_s)
+        draft.set_ending(publisher=None, shard_writers=frozenset())
+    elif event.worker == ending.publisher:
+        draft.set_ending(publisher=None, shard_writers=frozenset(), is_written=True)
+    else:
+        draft.set_ending(shard_writers=ending.shard_writers - {event.worker})
+
+
+def advance_last_write(draft: DecisionDraft, ending: Ending) -> None:
+    """Go on if the attempt to write the last step is over, or if one of its workers has died.
+
+    Another worker may have a copy, or the memory of a node may have an older step.
+    """
+    if ending.publisher is not None and not draft.expired:
+        writers = (ending.publisher, *ending.shard_writers)
+        if all(draft.state.worker(writer) is not None for writer in writers):
+            return
+    draft.set_ending(publisher=None)
+    _write_or_close(draft)
+
+
+def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
+    """Close a job of which no memory has a newer step than the disk."""
+    state, reason = draft.state, ending.reason
+    last_step = state.generation.finished_step
+    if state.config.persists and ending.outcome is Outcome.DONE and last_step > _on_disk(state):
+        problem = (
+            "the script has overwritten its parameters, and no copy of them was made. Load other "
+            "weights into a copy of the model"
+        )
+        _give_up(draft, last_step, problem)
+        return
+    if ending.outcome is Outcome.DRAINED and _may_be_newer_elsewhere(state, _on_disk(state)):
+        why = "nodes that did not answer in time may have a newer step than the disk"
+        close(draft, Outcome.NOT_SAVED, f"{reason}; {why}. {_disk_text(state)}")
+        return
+    if ending.outcome is Outcome.DONE and (why := why_not_done(state)):
+        close(draft, Outcome.TRAIN_FUNCTION_FAILED, why, has_returned=True)
+        return
+    is_lost = state.committed_step > _on_disk(state) and not state.doubts_disk
+    if ending.is_written:
+        reason += f"; step {state.persisted_step} is on disk"
+    elif state.config.persists and is_lost and ending.outcome is Outcome.DRAINED:
+        reason += "; the newest step was not written to disk, because no process has it any more"
+    close(draft, ending.outcome, reason)
+
+
+def _give_up(draft: DecisionDraft, step: int, problem: str) -> None:
+    """Close a job whose last step is not on disk. Its scripts may still save the model."""
+    state, ending = draft.state, draft.state.ending
+    assert ending is not None
+    reason = f"{ending.reason}; step {step} was not written to disk: {problem}. {_disk_text(state)}"
+    outcome = Outcome.NOT_SAVED if ending.outcome in _CLAIM_THE_DISK else ending.outcome
+    close(draft, outcome, reason, has_returned=ending.outcome is Outcome.DONE)
+
+
+# ---------------------------------------------------------------- the processes
+
+
+def close(
+    draft: DecisionDraft, outcome: Outcome, reason: str, *, has_returned: bool = False
+) -> None:
+    """Tell all workers that the job has ended. The agents end when all processes are gone.
+
+    Args:
+        has_returned: the train function has returned on every rank, whatever the outcome is.
+    """
+    scripts_go_on = has_returned or outcome is Outcome.DONE
+    draft.set(ending=Ending(outcome, reason, scripts_go_on=scripts_go_on))
+    draft.enter(Phase.CLOSED)
+    waiting = 0 if draft.drain_is_over else draft.state.roster.waiting
+    listening = draft.state.workers_of(waiting & ~draft.state.roster.killed)
+    listen = set(listening)
+    draft.kill([w for w in draft.living() if w not in listen], "the job has ended")
+    if not listening:
+        wait_for_killed(draft)
+    elif scripts_go_on:
+        draft.do(ev.Close(tuple(listening), outcome, reason))
+        draft.wait(WaitKind.EXIT, "the scripts to end after the training", None)
+    else:
+        draft.do(ev.Stop(tuple(listening), outcome, reason))
+        draft.wait(WaitKind.EXIT, "the processes to end", draft.state.config.grace_s)
+    draft.why(reason)
+
+
+def advance_closed(draft: DecisionDraft) -> None:
+    """Finish the job when all processes have ended, and kill those that do not end in time."""
+    if not draft.anyone_living and draft.state.deadline_s is None:
+        wait_for_killed(draft)  # all scripts have ended, and the other processes were killed
+    kill_if_late(draft)
+    if draft.anyone:
+        return
+    # Nodes that are cut off may still train. Announce the end only when they must have stopped,
+    # because their work would be lost otherwise.
+    draft.set(wait=waits.for_orphans(draft.state, draft.now_s))
+    state, ending = draft.state, draft.state.ending
+    assert ending is not None
+    if state.wait is None:
+        draft.set_ending(finished=True)
+        cause = None if ending.outcome in (Outcome.DONE, Outcome.NOT_SAVED) else state.root_cause
+        draft.do(ev.Finish(ending.outcome, cause, ending.reason))

@@ -1,0 +1,231 @@
+"""Orders node tests, and acts on their results. node_test.py has the pairs and the verdict.
+
+* **All nodes are tested** in a recovery that has no suspect, and when the job lacks nodes that it
+  has excluded. If the network is down, or if the job cannot do without the bad node, it waits with
+  its state in memory, and tests again.
+* **A node without a rank is tested** when it comes, and from time to time while the job trains. It
+  gets its first rank only after a test. Such a test has no consequence for the nodes that train.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Finding, Phase, Plan, Wait, WaitKind
+from resilient_run.decisions.draft import DecisionDraft, without
+from resilient_run.decisions.faults import node_test
+from resilient_run.decisions.faults.policy import HANG
+from resilient_run.decisions.job.machines import can_do_without, exclude_node, next_step, readmit
+from resilient_run.decisions.members.standby import usable_nodes
+from resilient_run.decisions.state import JobState, NodeTest
+
+TEST_PAUSE_S = 5.0
+"""Time between two node tests, while the job waits for its network."""
+
+TEST_EVERY = 5
+"""While the job trains, it tests its nodes without ranks after this many time limits of a test."""
+
+
+def advance_test(draft: DecisionDraft) -> bool:
+    """Begin a test of all nodes if one is due in this recovery, or draw the conclusions of a test.
+    Return whether the job waits."""
+    state = draft.state
+    if state.waits_for(WaitKind.NODE_TEST):
+        if not draft.expired and not _has_answers(state):
+            return True
+        draft.set(wait=None)
+        if state.recovery.needs_test:
+            return _conclude(draft)
+        _conclude_about_standby(draft)
+        return False
+    if state.waits_for(WaitKind.NETWORK):
+        if not draft.expired:
+            return True
+        draft.set(wait=None)
+    ring = sorted({*usable_nodes(state), *(state.nodes.keys() & state.suspects)})
+    if not state.recovery.needs_test or not _begin_test(draft, ring):
+        return False
+    if state.recovery.tests_until_s is None:
+        draft.set_recovery(tests_until_s=draft.now_s + state.config.min_nodes_timeout_s)
+    return True
+
+
+def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
+    """Test the nodes that would get their first ranks in this plan, unless that has happened while
+    they waited. Return whether the job waits."""
+    state, last = draft.state, draft.state.plan
+    assert last is not None
+    tested, test = set(state.generation.tested), state.generation.test
+    if state.generation.has_devices and test is not None and test.is_of_standby:
+        tested -= state.losses.keys()  # they may have failed on a link that only devices use
+    new = sorted(plan.nodes - last.nodes - tested)
+    if not new or state.phase is Phase.FORMING:
+        return False
+    draft.set_recovery(needs_test=False)
+    return _begin_test(draft, [*_partners(state, plan.nodes - set(new)), *new])
+
+
+def watch_standby(draft: DecisionDraft) -> Wait | None:
+    """Test the nodes without ranks while the job trains. Return the wait for the next test."""
+    plan, config, test = draft.state.plan, draft.state.config, draft.state.generation.test
+    assert plan is not None
+    if not config.node_test_timeout_s or len(draft.state.nodes) <= plan.num_nodes:
+        return None
+    every_s = TEST_EVERY * config.node_test_timeout_s
+    if test is not None and test.results is not None:
+        by_s = test.began_s + config.node_test_timeout_s + config.lease_s
+        if draft.now_s < by_s and not _has_answers(draft.state):
+            return Wait(WaitKind.NEXT_TEST, "the test of the nodes without ranks", by_s)
+        _conclude_about_standby(draft)
+    state = draft.state
+    waiting = state.nodes.keys() - plan.nodes - state.barred_nodes
+    # A node that has only failed in the training would pass the test, so it is not asked.
+    waiting = waiting & {*usable_nodes(state), *_failed_in_a_test(state)}
+    if not waiting or not state.generation.stepped:
+        return None
+    if test and draft.now_s < test.began_s + every_s and waiting <= state.generation.tested.keys():
+        return Wait(WaitKind.NEXT_TEST, "the next node test", test.began_s + every_s)
+    busy = _partners(state, plan.nodes, len(waiting & state.broken.keys()))
+    has_begun = _begin_test(draft, [*busy, *sorted(waiting)], busy)
+    return watch_standby(draft) if has_begun else None
+
+
+def is_testing_newcomers(state: JobState) -> bool:
+    """Return whether a node without ranks is in its first test."""
+    test = state.generation.test
+    if test is None or test.results is None or state.plan is None:
+        return False
+    return bool(test.nodes - state.plan.nodes - state.generation.tested.keys())
+
+
+def _partners(state: JobState, nodes: Iterable[str], num_guests: int = 0) -> list[str]:
+    """Return some of these nodes, which are known to work. A pair of them shows whether the test
+    works."""
+    return sorted(state.nodes.keys() & nodes)[-max(num_guests, 2) :]
+
+
+def _failed_in_a_test(state: JobState) -> list[str]:
+    """Return the excluded nodes that return if they pass a test now.
+
+    While the job trains, a test cannot use the links of its devices. So such a test is enough only
+    if the job could grow. The node is then tested on its devices before it gets ranks.
+    """
+    is_weak = state.phase is Phase.RUNNING and state.generation.has_devices
+    is_weak = is_weak and len(usable_nodes(state)) >= state.config.max_nodes
+    return [
+        node
+        for node, its in state.broken.items()
+        if not its.is_of_training and (its.is_of_standby or not is_weak)
+        if not (its.is_listed and state.machines[node].needs_repair)
+    ]
+
+
+def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] = ()) -> bool:
+    """Order a node test, if one is possible. Return whether it has begun.
+
+    Args:
+        busy: see `events.RunNodeTest`. If there are none, the job waits for the test.
+    """
+    state, config, last = draft.state, draft.state.config, draft.state.generation.test
+    assert state.plan is not None
+    timeout_s, store = config.node_test_timeout_s, state.stores.get(state.plan.generation + 1)
+    guests = state.nodes.keys() & state.broken if state.recovery.needs_test else set(ring)
+    guests &= state.broken.keys()
+    rounds = node_test.rounds([node for node in ring if node not in guests], sorted(guests))
+    if not timeout_s or not rounds or store is None:
+        return False
+    # A new leader does not know the tests of the old one, but its clock has another value.
+    number = max(last.number + 1 if last else 0, int(1000 * abs(draft.now_s)))
+    order = ev.RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
+    draft.set_generation(test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
+    draft.do(order)
+    draft.why(f"testing {len(order.nodes)} nodes")
+    if not busy:  # the nodes answer within their own limit, unless they are lost
+        draft.wait(WaitKind.NODE_TEST, "the nodes to test their links", timeout_s + config.lease_s)
+    return True
+
+
+def note_result(draft: DecisionDraft, event: ev.NodeTested) -> None:
+    """Keep the answer of a node until all have answered."""
+    test = draft.state.generation.test
+    if test is None or test.results is None or test.number != event.number:
+        return
+    if event.node in test.nodes:
+        draft.set_generation(test=replace(test, results={**test.results, event.node: event.result}))
+
+
+def forget_test(draft: DecisionDraft, node: str) -> None:
+    """Forget what is known of a node that has left. Another machine may return under its name."""
+    test, tested = draft.state.generation.test, draft.state.generation.tested
+    draft.set_generation(tested=without(tested, [node]))
+    if test is not None and test.results is not None:
+        results = without(test.results, [node])
+        draft.set_generation(test=replace(test, nodes=test.nodes - {node}, results=results))
+
+
+def _has_answers(state: JobState) -> bool:
+    test = state.generation.test
+    assert test is not None and test.results is not None
+    return test.results.keys() >= test.nodes
+
+
+def _judge(draft: DecisionDraft, *, is_short: bool = False) -> node_test.NodeFindings:
+    """End the test, let the excluded nodes return that have passed it, and return its findings.
+
+    Args:
+        is_short: the job lacks nodes, so it also takes those back that have failed in the training.
+    """
+    state, test = draft.state, draft.state.generation.test
+    assert state.plan is not None and test is not None and test.results is not None
+    found = node_test.judge(test.results, state.broken)
+    tested = {node: node in found.good for node in sorted(test.nodes - state.plan.nodes)}
+    draft.set_generation(
+        test=replace(test, results=None), tested={**state.generation.tested, **tested}
+    )
+    back = found.good.intersection(state.broken if is_short else _failed_in_a_test(state))
+    readmit(draft, back, "it has passed the node test")
+    bad = (found.bad.keys() & state.nodes.keys()) - state.broken.keys()
+    return found._replace(bad={node: found.bad[node] for node in sorted(bad)})
+
+
+def _conclude_about_standby(draft: DecisionDraft) -> None:
+    """Exclude the nodes without ranks that have failed their test.
+
+    Nothing speaks against the other nodes, or against the network. If they fail, the test may be
+    wrong, so this has no consequence.
+    """
+    for node, evidence in _judge(draft).bad.items():
+        state = draft.state
+        assert state.plan is not None
+        trains = state.phase is Phase.RUNNING
+        if node not in state.plan.nodes and (trains or not state.may_hold(node)):
+            exclude_node(draft, node, Finding(evidence, state.committed_step, is_of_standby=trains))
+
+
+def _conclude(draft: DecisionDraft) -> bool:
+    """Exclude the bad nodes after a test of all nodes. Return whether the job waits."""
+    found = _judge(draft, is_short=next_step(draft.state) is None)
+    is_doubt_new = not found.doubtful & found.bad.keys() <= draft.state.recovery.doubted
+    draft.set_recovery(doubted=found.doubtful)
+    if is_doubt_new and draft.now_s < (draft.state.recovery.tests_until_s or 0.0):
+        return advance_test(draft)  # if the network has come back, the node passes now
+    problem = f"the network, because many nodes fail the node test: {found.outage}"
+    problem = problem if found.outage else ""
+    for node, evidence in found.bad.items():
+        if can_do_without(draft.state, node):
+            draft.set(suspects=without(draft.state.suspects, [node]), num_without_progress=0)
+            exclude_node(draft, node, Finding(evidence, draft.state.committed_step))
+        else:
+            problem = f"a replacement or a repair of node {node}, because {evidence}"
+    if found.bad or found.outage:  # this explains the hangs so far
+        seen = frozenset(key for key in draft.state.errors_seen if key[1] != HANG)
+        draft.set(errors_seen=seen)
+    # In the end, the job tries to train anyway, because the test itself may be wrong.
+    if not problem or draft.now_s >= (draft.state.recovery.tests_until_s or 0.0):
+        draft.set_recovery(needs_test=False)
+        return False
+    draft.wait(WaitKind.NETWORK, problem, TEST_PAUSE_S)
+    return True

@@ -1,0 +1,176 @@
+"""Orders to the workers that several phases need: to start, to leave, and to end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import SIGKILL_STATUS, Fault, FaultKind, Phase, Slot, WaitKind, Worker
+from resilient.protocol.ranks import Ranks
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults.policy import count_deaths
+from resilient_run.decisions.members.standby import slots_of
+from resilient_run.decisions.state import JobState
+
+MAX_SPARE_DEATHS = 3
+_OWN_FAULTS = (FaultKind.RAISED, FaultKind.DEVICE, FaultKind.DIED, FaultKind.COLLECTIVE)
+SIGTERM = 15
+TOO_LATE = "did not reach the train function in time"
+
+
+def abort(draft: DecisionDraft, reason: str) -> None:
+    """Let all ranks leave the current generation, and wait until they have done so."""
+    state, plan = draft.state, draft.state.plan
+    assert plan is not None
+    inside = draft.inside()
+    timeout_s = max(state.config.interrupt_timeout_s, 3 * (state.usual_step_s or 0.0))
+    if inside and _compares_ranks(state):
+        draft.enter(Phase.STOPPING)
+        draft.wait(WaitKind.SAME_FAULT, "the other ranks to show whether they fail, too", timeout_s)
+        draft.why(reason)
+        return
+    donors = [worker for worker, _ in plan.donors if worker in state.unranked]
+    if inside or donors:
+        workers = tuple(sorted([*state.workers_of(inside), *donors]))
+        draft.do(ev.AbortGeneration(plan.generation, workers, reason))
+    draft.enter(Phase.STOPPING)
+    draft.wait(WaitKind.LEAVE, f"the ranks to leave generation {plan.generation}", timeout_s)
+    draft.why(reason)
+
+
+def pause(draft: DecisionDraft, reason: str) -> None:
+    """End a healthy generation without losing a step, however long this takes.
+
+    An abort can come when only some shards have made a step, or when all ranks have changed their
+    state and none has committed it. Only the ranks know a safe point (loop/steps.py). The job
+    keeps running until the first of them has left there, and then aborts the others.
+    """
+    state = draft.state
+    assert state.plan is not None
+    if not state.committed_step:  # a script without steps has no such point
+        abort(draft, reason)
+    elif not state.generation.pause_reason:
+        draft.set_generation(pause_reason=reason)
+        draft.do(ev.PauseGeneration(state.plan.generation, tuple(state.workers_of(draft.inside()))))
+        draft.why(reason)
+
+
+def _compares_ranks(state: JobState) -> bool:
+    """Return whether an abort must wait, because it matters which ranks fail by themselves.
+
+    An error of all ranks comes first on the fastest machine. If the others were interrupted before
+    they reach it, it would seem to stay with this machine in an exchange.
+    """
+    if state.exchange is None or state.exchange.has_stayed or state.phase is Phase.STOPPING:
+        return False
+    return state.drain is None and any(its.kind in _OWN_FAULTS for its in state.recovery.faults)
+
+
+def terminate_all(draft: DecisionDraft, signum: int) -> None:
+    """Send a signal to all processes. `kill_if_late` ends them when the grace period is over."""
+    for worker in draft.living():
+        draft.do(ev.TerminateWorker(worker, signum))
+    draft.wait(WaitKind.EXIT, "the processes to end", draft.state.config.grace_s)
+
+
+def kill_if_late(draft: DecisionDraft) -> None:
+    """Kill the processes that have not ended in time, or give them up if they were killed."""
+    if not draft.anyone or not draft.expired:
+        return
+    if draft.anyone_living:
+        draft.kill(draft.living(), "the grace period is over")
+        wait_for_killed(draft)
+    else:  # Nothing else could end them.
+        draft.drop_all()
+        draft.why("some processes do not end after SIGKILL")
+
+
+def wait_for_killed(draft: DecisionDraft) -> None:
+    draft.wait(WaitKind.KILL, "the killed processes to end", draft.state.config.kill_timeout_s)
+
+
+def kill_late(draft: DecisionDraft, workers: Iterable[Worker], reason: str = TOO_LATE) -> None:
+    """Kill workers that do not reach the train function. Each counts as a death of its slot."""
+    for worker in workers:
+        note = {"status": SIGKILL_STATUS, "note": reason}
+        draft.fault(FaultKind.HUNG, worker, 0, **note)
+        draft.kill([worker], reason)
+        count(draft, draft.state.recovery.faults[-1:])
+
+
+def kill_hung(draft: DecisionDraft, ranks: Ranks, why: str) -> None:
+    """Kill ranks that do not leave the generation.
+
+    If a hang was reported before, the new faults repeat when it began and what was observed.
+    """
+    seen = next(
+        (fault for fault in draft.state.recovery.faults if fault.kind is FaultKind.HUNG), None
+    )
+    draft.faults_of(
+        FaultKind.HUNG,
+        ranks,
+        draft.state.committed_step,
+        began_s=seen.began_s if seen else None,
+        status=SIGKILL_STATUS,
+        note="; ".join(filter(None, (why, seen.note if seen else ""))),
+    )
+    draft.kill_ranks(ranks, why)
+
+
+def count(draft: DecisionDraft, faults: Iterable[Fault]) -> None:
+    """Count these deaths, and exclude the slots that have died too often."""
+    state, excluded = count_deaths(draft.state, tuple(faults))
+    draft.set(deaths=state.deaths)
+    exclude(draft, excluded)
+
+
+def exclude(draft: DecisionDraft, slots: Iterable[Slot]) -> None:
+    """Exclude these slots, so that they get no rank any more."""
+    for slot in slots:
+        draft.set(excluded=draft.state.excluded | {slot})
+        died = draft.state.deaths.get(slot, 0)
+        draft.do(ev.ExcludeSlot(slot, f"{died} deaths without a committed step"))
+
+
+def staff(draft: DecisionDraft, only: str | None = None, *, needed: bool = False) -> None:
+    """Start the missing workers that should wait for a rank.
+
+    On a node that has ranks, these are the spares and the workers of idle slots. Any other node
+    gets a worker for each slot, so that it can replace a lost node at once.
+
+    Args:
+        only: the node to check; None: check all nodes.
+        needed: there are too few ranks, so start workers even if `config.replace` is False.
+    """
+    state = draft.state
+    needed = needed or state.config.replace or state.waits_for(WaitKind.NODES)
+    if needed and state.managed and state.drain is None:
+        for slot, node in _missing_workers(state, only):
+            draft.launch(slot, node)
+
+
+def _missing_workers(state: JobState, only: str | None) -> Iterator[tuple[Slot | None, str]]:
+    """Yield the slot and the node of each worker that `staff` starts. A spare has no slot."""
+    plan = state.plan
+    if plan is None:
+        return
+    living = {w: k.slot for w, k in state.unranked.items() if not k.killed}
+    num_unranked = Counter(worker.node for worker in living)
+    taken = set(living.values())
+    idle: dict[str, list[Slot]] = {}
+    for slot in plan.idle:
+        if slot not in state.excluded:
+            idle.setdefault(slot.node, []).append(slot)
+    for node in sorted(state.nodes) if only is None else [only]:
+        has_ranks = node in plan.nodes
+        slots = idle.get(node, ()) if has_ranks else slots_of(state, node)
+        yield from ((slot, node) for slot in slots if slot not in taken)
+        if has_ranks:
+            yield from [(None, node)] * (_num_spares(state) - num_unranked[node])
+
+
+def _num_spares(state: JobState) -> int:
+    """Return how many spares a node should have."""
+    are_useful = state.can_have_spares and state.generation.num_spare_deaths < MAX_SPARE_DEATHS
+    return state.config.num_spares if state.config.replace and are_useful else 0

@@ -1,0 +1,213 @@
+"""Requests to stop the job or one of its nodes, by a signal, a notice or `resilient drain`.
+
+A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops after
+the current step and writes its state to disk. A second request kills everything at once.
+
+A scheduler that stops a job signals all nodes, and their requests come one after the other. So the
+first ones look like single nodes that leave. No state is lost in this case, because a node leaves
+in three steps:
+
+1. When the job trains, the generation is aborted, or paused for `resilient drain`. From now on, the
+   node is *leaving*.
+2. The next plan gives it no rank. If only its workers have a shard, they are donors.
+3. It is *released* when no rank needs its state any more.
+
+If the whole job stops before the third step, the node stays, and writes its part of the last step.
+If no other copy and no checkpoint is left while the node is still there, it gets ranks for one more
+generation, and then begins again with the first step (`KeepNodes` in recovery.py).
+
+`resilient drain` never stops the job. Its request is refused if the job cannot continue without the
+node. If a fault makes this so before the third step, the node stays.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Outcome, Phase, Plan
+from resilient_run.decisions.draft import DecisionDraft, without
+from resilient_run.decisions.job.ending import cut_short, end
+from resilient_run.decisions.job.orders import terminate_all, wait_for_killed
+from resilient_run.decisions.job.script import stop_script
+from resilient_run.decisions.members.membership import choose_members
+from resilient_run.decisions.members.next_members import too_few
+from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.state import Drain, Ending, JobState
+
+
+def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
+    """Decide whether one node leaves, or the whole job stops."""
+    state, node = draft.state, event.node
+    asked = state.drain_requested_nodes | {node}
+    drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
+    if node in state.release_requests:  # after a signal, the node cannot stay
+        draft.set(release_requests=without(state.release_requests, [node]))
+    if event.force:
+        _kill_everything(draft, drain)
+    elif node in state.drain_requested_nodes or state.drain is not None:
+        pass  # the node repeats its request, or the whole job is stopping already
+    elif _can_do_without(state, node):
+        draft.set(drain_requested_nodes=asked)
+        draft.why(f"node {node} was asked to leave by signal {event.signum}")
+    elif _is_done_without(state, node):
+        draft.set(drain_requested_nodes=asked)
+        _release(draft, [node])
+        draft.why(f"node {node} was asked to leave; every rank has finished")
+    else:
+        _stop_job(draft, drain)
+
+
+def handle_command(draft: DecisionDraft, event: ev.ReleaseRequested) -> None:
+    """Let the node leave that `resilient drain` names, or answer why it stays."""
+    state, name = draft.state, event.name
+    on_machine = [node for node, its in state.machines.items() if its.name == name]
+    nodes = [name] if name in state.nodes else sorted(state.nodes.keys() & on_machine)
+    if not nodes:
+        refusal = f"the job has no node {name}. It has {describe_nodes(state.nodes)}"
+    elif len(nodes) > 1:
+        refusal = f"{describe_nodes(nodes)} run on the machine {name}: name one of them"
+    elif nodes[0] in state.released_nodes:
+        refusal = ""
+    elif nodes[0] in state.drain_requested_nodes:
+        return  # a repeated request gets its answer when the node is released
+    elif why := _why_it_stays(state, nodes[0]):
+        refusal = f"node {nodes[0]} stays, because {why}"
+    else:
+        draft.set(release_requests={**state.release_requests, nodes[0]: (name, event.asker)})
+        draft.set(drain_requested_nodes=state.drain_requested_nodes.union(nodes))
+        draft.why(f"node {nodes[0]} was asked to leave by resilient drain")
+        return
+    draft.do(ev.AnswerRelease(name, event.asker, refusal))
+
+
+def _why_it_stays(state: JobState, node: str) -> str:
+    """Say why the job cannot let this node go now, and what to do; "" if it can."""
+    stop = "SIGTERM to its resilient-run stops the whole job"
+    if node == state.serving_node:
+        return f"it serves the rendezvous, which would end with it. {stop}"
+    if state.drain is not None or state.ending is not None:
+        return "the job is ending"
+    if state.plan is None or not state.managed:
+        return "no train function runs, and the script would lose its steps in a restart"
+    if state.phase is not Phase.RUNNING:
+        return "the job does not train at the moment. Try again later"
+    if node not in state.plan.nodes:
+        return ""
+    leaving = state.drain_requested_nodes | {node}
+    if state.plan.nodes <= leaving:
+        return f"no other node trains. {stop}"
+    after = replace(state, leaving_nodes=state.leaving_nodes | leaving)
+    chosen = choose_members(after, adds_sources=False)
+    shortage = too_few(after, chosen)
+    if shortage and not too_few(after, chosen, chosen.coming):
+        return "no standby node is ready yet. Try again later"
+    return shortage and f"without it, {shortage}. Start a standby node first"
+
+
+def keep_drained(draft: DecisionDraft, why: str = "the job has lost other nodes meanwhile") -> bool:
+    """Let the nodes stay that only `resilient drain` has asked to leave. Call this before the job
+    stops for lack of nodes, or when it ends. Return whether there are any."""
+    state = draft.state
+    nodes = state.release_requests.keys() - state.released_nodes
+    for node in sorted(nodes):
+        refusal = f"node {node} stays, because {why}"
+        draft.do(ev.AnswerRelease(*state.release_requests[node], refusal))
+        draft.why(refusal)
+    draft.set(
+        release_requests=without(state.release_requests, nodes),
+        drain_requested_nodes=state.drain_requested_nodes - nodes,
+        leaving_nodes=state.leaving_nodes - nodes,
+    )
+    return bool(nodes)
+
+
+def _stop_job(draft: DecisionDraft, drain: Drain) -> None:
+    """Begin to stop the whole job. From RESTORING to COLLECTING, transitions.py does the rest."""
+    draft.set(drain=drain)
+    draft.limit_wait()
+    state, reason = draft.state, drain.reason
+    if state.phase is Phase.FORMING and state.managed:
+        end(draft, Outcome.DRAINED, reason)
+    elif state.phase is Phase.FORMING:
+        stop_script(draft, reason, drain.signum)
+    elif state.phase is Phase.COLLECTING and state.outcome is Outcome.DONE:
+        # The job has finished, and the last step is being written to disk. From now on, this may
+        # only take as long as the grace period.
+        end(draft, Outcome.DRAINED, reason)
+    elif state.phase is Phase.CLOSED and state.deadline_s is None:
+        # The training has finished, but not the script.
+        draft.set_ending(outcome=Outcome.SIGNALLED, scripts_go_on=False)
+        terminate_all(draft, drain.signum)
+
+
+def _kill_everything(draft: DecisionDraft, drain: Drain) -> None:
+    state = draft.state
+    draft.set(
+        drain=state.drain or drain,
+        ending=state.ending or Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED),
+    )
+    if state.phase is not Phase.CLOSED:
+        cut_short(draft, "asked to stop twice")
+    draft.kill(draft.living(), "asked to stop twice")
+    draft.enter(Phase.CLOSED)
+    wait_for_killed(draft)
+    draft.why("asked to stop twice: killing everything")
+
+
+def _can_do_without(state: JobState, node: str) -> bool:
+    """Return whether the job can continue if this node leaves, with all nodes that were asked
+    before."""
+    others = state.nodes.keys() - state.drain_requested_nodes - {node}
+    has_begun = state.managed and state.phase is not Phase.CLOSED
+    if node in state.nodes and state.plan is not None and node not in state.plan.nodes:
+        # A standby node has no rank, so the job does not need it. This holds even if the nodes that
+        # train cannot be reached at the moment.
+        return has_begun and state.may_grow
+    enough = len(others) >= max(1, state.config.min_nodes)
+    # At least one node that stays must have had ranks. Standby nodes have no copy of the state.
+    stays = state.plan is None or bool(state.plan.nodes & others)
+    return node in state.nodes and has_begun and enough and stays
+
+
+def _is_done_without(state: JobState, node: str) -> bool:
+    """Return whether the training is over and scripts still run on other nodes. These must not be
+    stopped."""
+    is_done = state.phase is Phase.CLOSED and state.outcome is Outcome.DONE
+    return (
+        is_done
+        and node in state.nodes
+        and bool(state.nodes.keys() - state.drain_requested_nodes - {node})
+    )
+
+
+def release_asked(draft: DecisionDraft) -> None:
+    """Release the nodes that were asked to leave, and that the job does not need any more."""
+    state = draft.state
+    if state.phase is Phase.CLOSED and state.release_requests.keys() - state.released_nodes:
+        keep_drained(draft, "the job is ending")
+    elif state.plan is not None and state.phase is not Phase.CLOSED:
+        asked = sorted(state.drain_requested_nodes - state.released_nodes)
+        _release(draft, [node for node in asked if not _is_needed(state, state.plan, node)])
+
+
+def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
+    """Return whether the node has a rank, or a copy of the state that the ranks may lack."""
+    if node in plan.nodes:
+        return True
+    if state.phase is Phase.RUNNING:
+        return False
+    if state.phase is Phase.RESTORING:
+        return any(worker.node == node for worker, _ in plan.donors)
+    return state.may_hold(node)
+
+
+def _release(draft: DecisionDraft, nodes: list[str]) -> None:
+    state = draft.state
+    for node in nodes:
+        if request := state.release_requests.get(node):
+            draft.do(ev.AnswerRelease(*request))  # first, because the asker may be this node
+        draft.do(ev.Release(node, "asked to leave", request is not None))
+    if nodes:
+        draft.set(leaving_nodes=state.leaving_nodes.union(nodes))
+        draft.set(released_nodes=state.released_nodes.union(nodes))

@@ -1,0 +1,142 @@
+"""Chooses the ranks that exchange their places, to see whether a fault stays with its machine.
+
+An exchange is the comparison with other hardware for a job that has no standby node. It changes
+neither the number of ranks nor their work. machines.py orders it, and draws the conclusions.
+
+The slots of one node count as different hardware only if each has a device of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from resilient.protocol.model import Exchange, Finding, Harm, Move, Plan, Slot
+from resilient.protocol.ranks import describe, from_ranks
+from resilient_run.decisions.members.standby import idle_workers
+from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.state import JobState
+
+
+def to_free_devices(state: JobState, ranks: frozenset[int], finding: Finding) -> Exchange | None:
+    """Return the move of these ranks to idle slots of their own nodes, if there are enough."""
+    return _within_nodes(state, ranks, finding, sorted(idle_workers(state)))
+
+
+def with_healthy_ranks(state: JobState, ranks: frozenset[int], finding: Finding) -> Exchange | None:
+    """Return the exchange of these ranks with others, if there are enough of them.
+
+    In a job with several nodes, whole nodes exchange their ranks. So a tensor-parallel group stays
+    on one node, and a fault of the whole node is left behind, too.
+    """
+    plan = state.plan
+    assert plan is not None
+    members = plan.members
+    if plan.num_nodes == 1:
+        healthy = [its.slot for its in reversed(members) if its.rank not in ranks]
+        return _within_nodes(state, ranks, finding, healthy)
+    nodes = {members[rank].slot.node for rank in ranks}
+    # The node of rank 0 comes last, because it often has files that the others lack.
+    others = [node for node in reversed(list(plan.nodes)) if node not in nodes]
+    others.sort(key=lambda node: -len(plan.ranks_on(node)))
+    tp = plan.mesh[2] if plan.mesh else 1
+    groups = {rank // tp for rank in ranks}
+    moves: list[Move] = []
+    for node, other in zip(sorted(nodes), others, strict=False):
+        own = sorted(plan.members_on(node), key=lambda its: its.rank // tp not in groups)
+        pairs = zip(own, plan.members_on(other), strict=False)
+        moves += [Move(one.rank, one.slot, partner.slot) for one, partner in pairs]
+    return Exchange(finding, tuple(moves)) if ranks <= {its.rank for its in moves} else None
+
+
+def _within_nodes(
+    state: JobState, ranks: frozenset[int], finding: Finding, slots: list[Slot]
+) -> Exchange | None:
+    """Return the move of each rank to the first of these slots that is on its node.
+
+    Two bugs of a script stay with a device, so they would be blamed on it. Many scripts run some
+    code only on local rank 0. And a device is full if all ranks use it by mistake.
+    """
+    assert state.plan is not None
+    error = state.root_cause.error if state.root_cause else None
+    is_of_no_device = error is not None and (error.harm is Harm.MEMORY or error.checkpoint)
+    if not state.generation.has_devices or is_of_no_device:
+        return None
+    moves = []
+    for rank in sorted(ranks):
+        source = state.plan.members[rank].slot
+        target = next((slot for slot in slots if slot.node == source.node), None)
+        if target is None or source.local_rank == 0:
+            return None
+        slots.remove(target)
+        moves.append(Move(rank, source, target))
+    return Exchange(finding, tuple(moves))
+
+
+def swaps(exchange: Exchange | None, slots: Sequence[Slot], tp: int = 1) -> list[tuple[int, int]]:
+    """Return the pairs of indices whose slots change places in the next plan.
+
+    There are none if the exchange has happened, or if the plan no longer fits it.
+
+    Args:
+        slots: the slot of each rank, and then the idle slots.
+        tp: the size of a tensor-parallel group, which must stay on one node.
+    """
+    if exchange is None:
+        return []
+    indices: dict[Slot | str, list[int]] = {}
+    for i, slot in enumerate(slots):
+        indices.setdefault(_hardware(exchange, slot), []).append(i)
+    pairs = []
+    for rank, source, target in exchange.moves:
+        free = indices.get(_hardware(exchange, target))
+        if not free or rank not in indices.get(_hardware(exchange, source), ()):
+            return []
+        pairs.append((rank, free.pop(0)))
+    nodes = {i: slots[j].node for i, j in _both_ways(pairs) if slots[i].node != slots[j].node}
+    is_whole = all(nodes.get(i - i % tp + t) == nodes[i] for i in nodes for t in range(tp))
+    return pairs if is_whole else []
+
+
+def swapped(pairs: Sequence[tuple[int, int]], size: int) -> list[int]:
+    """Return the old index for each new one."""
+    order = list(range(size))
+    for new, old in _both_ways(pairs):
+        order[new] = old
+    return order
+
+
+def _both_ways(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+    for one, other in pairs:
+        yield from ((one, other), (other, one))
+
+
+def _hardware(exchange: Exchange, slot: Slot) -> Slot | str:
+    """Return what the exchange compares: the slot, or its node. Within a node, a mesh may give a
+    rank another slot after each death."""
+    return slot if exchange.is_within_nodes else slot.node
+
+
+def has_happened(exchange: Exchange, plan: Plan) -> bool:
+    """Return whether the ranks have left their hardware in this plan."""
+    return all(
+        rank < plan.world_size
+        and _hardware(exchange, plan.members[rank].slot) != _hardware(exchange, source)
+        for rank, source, _ in exchange.moves
+    )
+
+
+def has_stayed(exchange: Exchange, slots: frozenset[Slot]) -> bool:
+    """Return whether these slots are all on the hardware that the ranks have left."""
+    left = {_hardware(exchange, slot) for slot in exchange.sources}
+    return all(_hardware(exchange, slot) in left for slot in slots)
+
+
+def in_words(exchange: Exchange) -> str:
+    """Return a text like "ranks 2-3 from node a to node b"."""
+    ranks = describe(from_ranks(its.rank for its in exchange.moves))
+    if exchange.is_within_nodes:
+        old = ", ".join(str(its.source.local_rank) for its in exchange.moves)
+        new = ", ".join(str(its.target.local_rank) for its in exchange.moves)
+        return f"{ranks} from GPU {old} to GPU {new}"
+    old = describe_nodes({its.source.node for its in exchange.moves})
+    return f"{ranks} from {old} to {describe_nodes({its.target.node for its in exchange.moves})}"

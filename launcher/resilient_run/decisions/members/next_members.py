@@ -1,0 +1,76 @@
+"""Checks that the next generation has enough members, and finds the step that they can restore.
+
+These are questions about the state, and change nothing. So they also tell what would happen without
+a node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from resilient.protocol.model import Group, ResumePoint
+from resilient.protocol.resume_point import is_newer_with, newest_resume_point, newest_whole
+from resilient_run.decisions.members import waits
+from resilient_run.decisions.members.membership import Membership, held_by, memory_checkpoints_for
+from resilient_run.decisions.members.placement import held_by_all, why_no_mesh
+from resilient_run.decisions.members.standby import Standby, slots_of
+from resilient_run.decisions.state import JobState
+
+
+def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ()) -> str:
+    """Say why there are too few nodes or ranks to continue; "" if there are enough.
+
+    Args:
+        coming: standby nodes that are counted too.
+    """
+    config, coming = state.config, list(coming)
+    num_nodes = chosen.num_nodes + len(coming)
+    size = chosen.world_size + sum(node.num_slots for node in coming)
+    if 0 < num_nodes < config.min_nodes:
+        return (
+            f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes} "
+            "(--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
+        )
+    if size < state.min_world_size:
+        minimum = f"{state.min_world_size}{waits.hint(state)}"
+        return f"{size} ranks can continue, but the minimum is {minimum}"
+    return why_no_mesh(state, chosen, [slot for n in coming for slot in slots_of(state, n.node)])
+
+
+class Found(NamedTuple):
+    """The state that the members of the next generation have, or can read.
+
+    Attributes:
+        held: their copies.
+        is_checkpoint: the newest of them is from a checkpoint, so lost nodes may have a newer one.
+    """
+
+    held: list[Group]
+    resume_point: ResumePoint | None
+    is_checkpoint: bool
+
+
+def find_state(state: JobState, chosen: Membership) -> Found:
+    """Return the newest step that these members have, or can read."""
+    last = state.plan
+    assert last is not None
+    held = held_by(state, chosen) if state.parallel is None else held_by_all(state, chosen)
+    whole = newest_whole(held)
+    is_checkpoint = whole is None
+    if whole is None or whole.step < state.committed_step:
+        # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
+        in_memory = memory_checkpoints_for(state, chosen)
+        is_checkpoint = is_checkpoint or is_newer_with(held, (what for _, what in in_memory))
+        held += in_memory if is_checkpoint else []
+    if whole is not None and last.mesh is not None:
+        # A mesh continues from the peer checkpoints of its last generation at once. Older shards
+        # count like a checkpoint on disk: unreachable nodes get time to return with newer ones.
+        is_checkpoint |= whole.step < last.resume_point.step
+    resume_point = newest_resume_point(
+        held,
+        # If the state was corrupted before the first checkpoint, the job begins again.
+        committed_step=0 if state.mismatch and not state.doubts_disk else state.committed_step,
+        persisted_step=state.persisted_step,
+    )
+    return Found(held, resume_point, is_checkpoint)

@@ -1,0 +1,410 @@
+"""The mesh of the next generation: which slots have a place in it, and which ranks they get.
+
+decisions/members/membership.py says which workers are there, and protocol/mesh/layout.py chooses
+the mesh and the place of each slot. A worker that gets no place may have a part of the state that
+no rank has. Such a worker is a *donor*: it gives this part to a rank before the ranks begin. So the
+mesh can be chosen for its speed alone, whatever state the workers have. A node that was asked to
+leave hands over its shards in the same way.
+
+A train function asks for a mesh with `parallel=`. A function that only calls `fully_shard` asks for
+none, so its first plan has no mesh. But its copies of the state have a `sharding_id`. When the
+coordinator sees such a copy, the job gets the meshes of `FULLY_SHARDED`.
+
+These are pure functions over the state of the coordinator.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import chain
+
+from msgspec.structs import replace
+
+from resilient.errors import ConfigError
+from resilient.protocol.mesh.layout import Mesh, MeshLayout, Refusal, choose, fastest
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
+    Group,
+    Member,
+    Plan,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+)
+from resilient.protocol.ranks import bit, from_ranks, from_spans, full, iterate, spans
+from resilient.protocol.resume_point import is_newer_with, newest_resume_point, newest_whole
+from resilient_run.decisions.members import exchange
+from resilient_run.decisions.members.membership import Membership, leaving_ranks
+from resilient_run.decisions.state import JobState
+
+FULLY_SHARDED = Parallel(shard_data=True)
+
+
+@dataclass(frozen=True)
+class PlacedMesh:
+    """A mesh with its members.
+
+    Attributes:
+        members: in the order of their ranks.
+        idle: slots that have no place, and whose worker waits or is still starting.
+        held: the copies of the state that the members have, by their new ranks.
+        others: the workers of idle slots, with the copies that they have.
+    """
+
+    layout: MeshLayout
+    members: tuple[Member, ...]
+    idle: tuple[Slot, ...]
+    held: list[Group]
+    others: tuple[tuple[Worker, tuple[StateCopy, ...]], ...]
+
+
+def needs_mesh(state: JobState) -> bool:
+    """Return whether the train function has asked for a mesh, or has sharded its state itself."""
+    if state.parallel is not None:
+        return True
+    held = chain(
+        (what for _, what in state.roster.state_copies),
+        (known.state_copies for known in state.unranked.values()),
+        state.in_memory.values(),
+    )
+    return any(state_copy.sharding_id for what in held for state_copy in what)
+
+
+def allowed(state: JobState) -> Parallel | Refusal | None:
+    """Return what the train function and the options allow together; None if there is no mesh."""
+    parallel, config = state.parallel, state.config
+    least = config.min_world_size or 1
+    # The first mesh may leave slots idle, and so may a mesh on fewer nodes that the user allows.
+    if config.min_nodes == config.max_nodes and state.plan and state.plan.first_world_size:
+        least = state.min_world_size
+    if parallel is None or parallel.min_world_size >= least:
+        return parallel
+    try:
+        return dataclasses.replace(parallel, min_world_size=least)
+    except ConfigError as error:
+        return Refusal(f"--min-world-size: {error}")
+
+
+def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()) -> str:
+    """Say why no mesh fits, even if all workers come that the job waits for. Return "" if a mesh
+    fits, or if none is asked for.
+
+    Args:
+        coming: slots of standby nodes that are counted too.
+    """
+    parallel = allowed(state)
+    if parallel is None:
+        return ""
+    if isinstance(parallel, Parallel):
+        ready = (slot for slot, _ in _ready(state, chosen))
+        found = fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
+        return found.reason if isinstance(found, Refusal) else ""
+    return parallel.reason
+
+
+def without_waiting(state: JobState, chosen: Membership) -> Membership:
+    """Return the membership without the ranks that the job waits for, if the ready workers make an
+    equally fast mesh and have an equally new step. Otherwise return it unchanged."""
+    parallel = allowed(state)
+    if not chosen.waiting or not isinstance(parallel, Parallel):
+        return chosen
+    ready = [slot for slot, _ in _ready(state, chosen)]
+    if not state.config.replace and len(_counts(ready)) < state.config.min_nodes:
+        return chosen  # the slots that are dropped would never return
+    now = fastest(parallel, _counts(ready))
+    if isinstance(now, Refusal):
+        return chosen
+    if is_faster(fastest(parallel, _counts([*ready, *_waited_for(state, chosen)])), now):
+        return chosen
+    awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
+    if any(awaited) and is_newer_with(held_by_all(state, chosen), awaited):
+        return chosen
+    return dataclasses.replace(
+        chosen, waiting=0, to_start=(), dropped=chosen.dropped | chosen.waiting, moves={}
+    )
+
+
+def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
+    """Choose the mesh for the workers that are ready. The job must not be waiting for any rank."""
+    parallel = allowed(state)
+    if not isinstance(parallel, Parallel):
+        return parallel or Refusal("no mesh is asked for")
+    assert state.plan is not None and not chosen.waiting
+    workers = dict(_ready(state, chosen))
+    layout = choose(parallel, _by_node(workers), layout_of(state.plan))
+    if isinstance(layout, Refusal):
+        return layout
+    slots, size = (*layout.slots, *layout.idle), layout.world_size
+    if pairs := exchange.swaps(state.exchange, slots, layout.tp):
+        slots = tuple(slots[old] for old in exchange.swapped(pairs, len(slots)))
+        layout = dataclasses.replace(layout, slots=slots[:size], idle=tuple(sorted(slots[size:])))
+    members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
+    held, others = _held_by(state, chosen, workers, layout)
+    givers = _givers(state, chosen)
+    others += [(worker, state_copies) for worker, state_copies in givers if state_copies]
+    readers = {worker.node: worker for worker in sorted([*workers.values(), *dict(givers)])}
+    in_memory = {node: in_memory_of(state, node) for node in readers}
+    if is_newer_with(_held_by_workers(state, chosen), in_memory.values()):
+        # Each worker can read the memory checkpoints of its node.
+        ranks_on: dict[str, int] = {}
+        for rank, slot in enumerate(layout.slots):
+            ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
+        held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
+        giving = dict(others)
+        for node, worker in readers.items():
+            if node not in ranks_on and in_memory[node]:
+                giving[worker] = giving.get(worker, ()) + in_memory[node]
+        others = sorted(giving.items())
+    idle = _idle_slots(state, chosen, layout)
+    return PlacedMesh(layout, tuple(members), idle, held, tuple(others))
+
+
+def layout_of(plan: Plan) -> MeshLayout | None:
+    """Return the slots of that plan in its mesh, or None if no generation has begun yet. In a plan
+    without a mesh, each rank is a replica."""
+    if plan.mesh is None and not plan.first_world_size:
+        return None
+    mesh = plan.mesh or (1, plan.world_size, 1)
+    return MeshLayout(*mesh, tuple(member.slot for member in plan.members), plan.idle)
+
+
+def resume_point_with_donors(
+    placed: PlacedMesh, *, committed_step: int, persisted_step: int | None
+) -> tuple[ResumePoint | None, tuple[tuple[Worker, int], ...]]:
+    """Return the newest step that the members and the idle workers have together, and the donors.
+
+    The ranks with the state include those that receive a part of it from a donor.
+    """
+    size = len(placed.members)
+    giving = [
+        (bit(size + i), tuple(h for h in state_copies if h.sharding_id))
+        for i, (_, state_copies) in enumerate(placed.others)
+    ]
+    everyone = [*placed.held, *giving]
+    resume_point = newest_resume_point(
+        everyone, committed_step=committed_step, persisted_step=persisted_step
+    )
+    whole = newest_whole(everyone)
+    if resume_point is None or resume_point.kind is not ResumeKind.MEMORY or whole is None:
+        return resume_point, ()
+    inside = full(size)
+    donors: list[tuple[Worker, int]] = []
+    given = 0
+    for _, ranks in sorted(whole.source_ranks.items()):
+        if not ranks & inside and not ranks & given:
+            first = next(iterate(ranks))
+            given |= bit(first)
+            worker = placed.others[first - size][0]
+            donors.append((worker, _taker(placed, worker, len(donors))))
+    sources = from_spans(resume_point.sources) & inside | from_ranks(rank for _, rank in donors)
+    return replace(resume_point, sources=spans(sources)), tuple(donors)
+
+
+def in_memory_of(state: JobState, node: str) -> tuple[StateCopy, ...]:
+    """Return the memory checkpoints of a node from which a job with a mesh can continue."""
+    known = state.in_memory.get(node, ())
+    return tuple(its for its in known if its.sharding_id and state.is_continued(its))
+
+
+def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
+    """Return the copies of all ready workers, and the shards in the memory of their nodes.
+
+    The result says which steps exist. Only `lay_out` knows which ranks will have them.
+    """
+    groups = _held_by_workers(state, chosen)
+    if any(state.in_memory.values()):
+        nodes = [slot.node for slot, _ in _ready(state, chosen)]
+        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in _givers(state, chosen))]):
+            shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
+            groups += [(bit(0), shards)] if shards else []
+    return groups
+
+
+def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
+    """Return the copies that all ready workers have, before the mesh is chosen. The ranks are those
+    of the last plan. Workers without a rank get numbers beyond them."""
+    assert state.plan is not None
+    stay = chosen.filled & ~from_ranks(chosen.substitutes)
+    groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
+    others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
+    held = [state.unranked[worker].state_copies for worker in others]
+    held += [state_copies for _, state_copies in _givers(state, chosen)]
+    groups += [(bit(rank), what) for rank, what in enumerate(held, state.plan.world_size)]
+    return [(ranks, what) for ranks, what in groups if ranks and what]
+
+
+def _taker(placed: PlacedMesh, donor: Worker, number: int) -> int:
+    """Return the rank that receives the state from this donor: one on the same node, if there is
+    one."""
+    near = [member.rank for member in placed.members if member.slot.node == donor.node]
+    ranks = near or range(len(placed.members))
+    return ranks[number % len(ranks)]
+
+
+def show(plan: Plan) -> str:
+    """Return a text like "pp 2 x dp 1 x tp 2, 3 slots idle", or "" without a mesh."""
+    return "" if plan.mesh is None else in_words(plan.mesh, len(plan.idle))
+
+
+def is_chosen(plan: Plan) -> bool:
+    """Return whether the plan has a mesh that people should hear of. A job whose state is only
+    sharded has the mesh of plain data parallelism, which its script has not asked for."""
+    return plan.mesh is not None and (plan.parallel != FULLY_SHARDED or bool(plan.idle))
+
+
+def in_words(mesh: tuple[int, int, int], num_idle: int) -> str:
+    """Return a text like that of `show`."""
+    pp, dp, tp = mesh
+    idle = f", {num_idle} slot{'s' * (num_idle > 1)} idle" if num_idle else ""
+    return f"pp {pp} x dp {dp} x tp {tp}{idle}"
+
+
+def place_of(plan: Plan, shard: int, num_shards: int) -> str:
+    """Return a text like "pp 1, dp 0, tp 1": the place of a shard in the mesh of that plan. Return
+    "" if the number of the shard does not say its place.
+
+    Shards are numbered in the order of the first ranks that have them.
+    """
+    layout = layout_of(plan)
+    if layout is None or not 0 <= shard < num_shards:
+        return ""
+    pp, _, tp = layout.mesh
+    if num_shards == layout.world_size:
+        p, d, t = layout.coordinate(shard)
+        return f"pp {p}, dp {d}, tp {t}"
+    if num_shards == pp * tp:
+        return f"pp {shard // tp}, tp {shard % tp}"
+    return ""
+
+
+def is_faster(one: tuple[float, Mesh] | Refusal, other: tuple[float, Mesh] | Refusal) -> bool:
+    """Return whether the first mesh is faster. Both arguments are results of `layout.fastest`."""
+    if isinstance(one, Refusal) or isinstance(other, Refusal):
+        return isinstance(other, Refusal) and not isinstance(one, Refusal)
+    return one[0] > other[0]
+
+
+# ---------------------------------------------------------------- who is there
+
+
+def _ready(state: JobState, chosen: Membership) -> Iterator[tuple[Slot, Worker]]:
+    """Return the slots that have a ready worker, each with this worker."""
+    assert state.plan is not None
+    last = state.plan.members
+    for rank in iterate(chosen.filled):
+        slot = chosen.slots.get(rank) or last[rank].slot
+        yield slot, chosen.substitutes.get(rank) or last[rank].worker
+    yield from chosen.idle.items()
+
+
+def slots_for_givers(state: JobState, chosen: Membership) -> list[Slot]:
+    """Return a slot on each node that has shards to hand over in its memory, but no ready worker
+    that could read them."""
+    served = {worker.node for worker, _ in _givers(state, chosen)}
+    found = []
+    for node in sorted(state.nodes.keys() & _giving_nodes(state, chosen) - served):
+        if any(its.num_shards > 1 for its in in_memory_of(state, node)):
+            slots = (Slot(node, local_rank) for local_rank in range(state.nodes[node]))
+            found += [slot for slot in slots if slot not in state.excluded][:1]
+    return found
+
+
+def _giving_nodes(state: JobState, chosen: Membership) -> frozenset[str]:
+    """Return the nodes that hand over their state, and those that are left out because they have
+    lost a slot."""
+    damaged = {slot.node for slot in state.excluded} - state.barred_nodes - state.broken.keys()
+    if damaged:
+        damaged -= {slot.node for slot, _ in _ready(state, chosen)}
+        damaged -= {slot.node for slot in _waited_for(state, chosen)}
+    return state.giving_nodes | damaged
+
+
+def _givers(state: JobState, chosen: Membership) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
+    """Return the waiting workers on the nodes that hand over their state, with their shards."""
+    nodes = _giving_nodes(state, chosen)
+    if not nodes:
+        return []
+    givers = []
+    for worker in sorted({*state.workers_of(leaving_ranks(state)), *state.unranked}):
+        known = state.worker(worker) if worker.node in nodes else None
+        if known is None or known.killed or known.slot in state.excluded:
+            continue  # the next plan ends the workers of excluded slots
+        if known.status in (Status.READY, Status.FINISHED):
+            givers.append((worker, tuple(held for held in known.state_copies if held.sharding_id)))
+    return givers
+
+
+def _waited_for(state: JobState, chosen: Membership) -> list[Slot]:
+    """Return the slots whose worker the job waits for."""
+    assert state.plan is not None
+    return [chosen.slot_of(rank, state.plan) for rank in iterate(chosen.waiting)]
+
+
+def _counts(slots: Iterable[Slot]) -> Counter[str]:
+    return Counter(slot.node for slot in slots)
+
+
+def _by_node(slots: Iterable[Slot]) -> dict[str, list[int]]:
+    found: dict[str, list[int]] = {}
+    for slot in slots:
+        found.setdefault(slot.node, []).append(slot.local_rank)
+    return found
+
+
+def _idle_slots(state: JobState, chosen: Membership, layout: MeshLayout) -> tuple[Slot, ...]:
+    """Return the idle slots of the plan.
+
+    These are the slots that the mesh has no place for. Some slots have no ready worker now, but
+    will have one: slots of the last plan whose worker is replaced, and slots on the same nodes
+    whose worker is starting.
+    """
+    plan, config = state.plan, state.config
+    assert plan is not None
+    taken = {*layout.slots, *layout.idle}
+    nodes = {slot.node for slot in taken}
+    later = {
+        known.slot
+        for known in state.unranked.values()
+        if known.slot is not None and not known.killed and known.slot.node in nodes
+    }
+    if config.replace or not plan.first_world_size:
+        later.update(plan.idle)
+        later.update(chosen.slot_of(rank, plan) for rank in iterate(chosen.dropped))
+    staying = state.nodes.keys() - state.barred_nodes
+    here = {slot for slot in later - taken if slot.node in staying}
+    return tuple(sorted({*layout.idle, *(here - state.excluded)}))
+
+
+def _held_by(
+    state: JobState, chosen: Membership, workers: Mapping[Slot, Worker], layout: MeshLayout
+) -> tuple[list[Group], list[tuple[Worker, tuple[StateCopy, ...]]]]:
+    """Return the copies that the new ranks have, and those that the workers of idle slots have."""
+    assert state.plan is not None
+    new = {workers[slot]: rank for rank, slot in enumerate(layout.slots)}
+    members, unranked = state.plan.members, state.unranked
+    stay = chosen.filled & ~from_ranks(chosen.substitutes)
+    groups: list[Group] = []
+    others: list[tuple[Worker, tuple[StateCopy, ...]]] = []
+    for ranks, what in state.roster.state_copies:
+        placed: list[int] = []
+        for old in iterate(ranks & stay):
+            rank = new.get(members[old].worker)
+            if rank is None:
+                others.append((members[old].worker, what))
+            else:
+                placed.append(rank)
+        groups.append((from_ranks(placed), what))
+    for worker in {*chosen.substitutes.values(), *chosen.idle.values()}:
+        rank, what = new.get(worker), unranked[worker].state_copies
+        if rank is None:
+            others.append((worker, what))
+        else:
+            groups.append((bit(rank), what))
+    others = sorted(one for one in others if one[1])
+    return sorted((ranks, what) for ranks, what in groups if ranks and what), others

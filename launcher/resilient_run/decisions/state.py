@@ -1,0 +1,608 @@
+"""The state of the coordinator, divided by the lifetime of its parts.
+
+    Durable           lasts as long as the job. It is all that a new leader inherits.
+    GenerationState   lasts from one plan to the next.
+    RecoveryState     lasts from the first fault of a generation to the next plan.
+    Ending            exists from the moment at which the outcome of the job is decided.
+
+A part begins anew as a whole, so a new field needs no code that resets or archives it. All times
+are in seconds of the leader's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from math import inf
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from resilient.protocol.events import Effect
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
+    INSIDE,
+    Config,
+    Exchange,
+    Fault,
+    Finding,
+    Group,
+    Machine,
+    Mismatch,
+    NodeResult,
+    Outcome,
+    Phase,
+    Plan,
+    RankStack,
+    Remedy,
+    Slot,
+    StateCopy,
+    Status,
+    Symptom,
+    Wait,
+    WaitKind,
+    Worker,
+    WorkerReport,
+    stop_reason,
+)
+from resilient.protocol.ranks import Ranks, from_ranks, has, iterate, show
+
+
+class WorkerState(Struct, frozen=True):
+    """The coordinator's knowledge of a living worker.
+
+    Attributes:
+        slot: None for a spare.
+        generation: the generation that the worker is in, or has left last; -1 before the first one.
+        state_copies: the copies of the state that the worker reported when it left its generation.
+            Empty while it is in a generation.
+        killed: the worker was sent SIGKILL, and the coordinator waits for its end.
+    """
+
+    status: Status = Status.STARTING
+    slot: Slot | None = None
+    generation: int = -1
+    state_copies: tuple[StateCopy, ...] = ()
+    killed: bool = False
+
+    @property
+    def may_hold(self) -> bool:
+        """Whether the worker has a copy of the state, or may still report one."""
+        return bool(self.state_copies) or self.status in INSIDE
+
+
+def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
+    """Return the state of a worker without a rank. If another worker has its slot, it becomes a
+    spare."""
+    slot = None if report.slot in taken else report.slot
+    status = Status.READY if report.status is Status.FINISHED else report.status
+    return WorkerState(status, slot, report.generation, report.state_copies)
+
+
+class Roster(Struct, frozen=True):
+    """The activities of the members of the current plan, as sets of ranks.
+
+    Each living rank is in exactly one of the sets that are named like the values of `Status`. A
+    rank in none of these sets has no process any more. Sets keep a decision about many ranks as
+    fast as one about a few.
+
+    Attributes:
+        killed: living ranks that were sent SIGKILL.
+        lost: ranks whose node has left the job. Their process and their slot are gone.
+        state_copies: the copies that ranks reported when they left the generation. A rank is in at
+            most one of the groups, and in none if it has no copy or is still inside.
+    """
+
+    starting: Ranks = 0
+    ready: Ranks = 0
+    entered: Ranks = 0
+    joined: Ranks = 0
+    restored: Ranks = 0
+    finished: Ranks = 0
+    killed: Ranks = 0
+    lost: Ranks = 0
+    state_copies: tuple[Group, ...] = ()
+
+    @property
+    def alive(self) -> Ranks:
+        """The ranks that have a process, even if it was sent SIGKILL."""
+        return (
+            self.starting | self.ready | self.entered | self.joined | self.restored | self.finished
+        )
+
+    @property
+    def inside(self) -> Ranks:
+        """The ranks that are in the generation, and report when they leave it."""
+        return self.entered | self.joined | self.restored
+
+    @property
+    def waiting(self) -> Ranks:
+        """The ranks that can enter the next generation."""
+        return self.ready | self.finished
+
+    def of(self, status: Status) -> Ranks:
+        found: Ranks = getattr(self, status.value)
+        return found
+
+    def status_of(self, rank: int) -> Status | None:
+        return next((status for status in Status if has(self.of(status), rank)), None)
+
+    def state_copies_of(self, rank: int) -> tuple[StateCopy, ...]:
+        return next((held for ranks, held in self.state_copies if has(ranks, rank)), ())
+
+    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> Roster:
+        """Set the status of these ranks, and the copies that they have."""
+        rest = self._before(ranks)
+        groups = rest.state_copies
+        if state_copies and ranks:
+            same = next((held for held, what in groups if what == state_copies), 0)
+            others = (group for group in groups if group[1] != state_copies)
+            groups = (*others, (same | ranks, state_copies))
+        changes = {status.value: rest.of(status) | ranks}
+        return replace(rest, state_copies=groups, **changes)
+
+    def without(self, ranks: Ranks) -> Roster:
+        """Remove these ranks, because their processes have ended."""
+        return replace(self._before(ranks), killed=self.killed & ~ranks)
+
+    def _before(self, ranks: Ranks) -> Roster:
+        """Remove these ranks from all statuses and from all groups of copies."""
+        others = ~ranks
+        groups = ((held & others, what) for held, what in self.state_copies)
+        return replace(
+            self,
+            **{status.value: self.of(status) & others for status in Status},
+            state_copies=tuple(group for group in groups if group[0]),
+        )
+
+    def __repr__(self) -> str:
+        sets = {status.value: self.of(status) for status in Status}
+        sets |= {"killed": self.killed, "lost": self.lost}
+        shown = [f"{name}={show(ranks)}" for name, ranks in sets.items() if ranks]
+        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.state_copies]
+        return f"Roster({'; '.join(shown)})"
+
+
+class Durable(Struct, frozen=True, kw_only=True):
+    """The facts about a job that no node could report again. They are published with each plan.
+
+    They contain no times, because each node has its own clock.
+
+    Attributes:
+        nodes: number of slots of each node.
+        incarnations: the incarnation of each node. Nodes that have left keep their last one.
+        losses: how often each node was lost.
+        unreachable_nodes: nodes whose lease ended while workers lived there. They may return with a
+            newer state.
+        drain_requested_nodes: nodes that were asked to leave the job. The others are enough to
+            continue.
+        leaving_nodes: those of them that get no rank any more. Their workers only hand over their
+            state.
+        released_nodes: those of the leaving nodes that may end now.
+        release_requests: the nodes that only `resilient drain` has asked to leave, each with the
+            name and the asker of the request. They stay if the job comes to need them.
+        serving_node: the node whose agent serves the rendezvous; "" if none does.
+        excluded: slots that must not get a rank.
+        unhealthy: excluded slots that a health check has excluded.
+        suspects: nodes whose ranks have moved to other nodes, to find out whether they are broken.
+        broken: the excluded nodes. All their slots are in `excluded`.
+        renewal: the symptom for which ranks have got new processes, until the job has passed its
+            step.
+        exchange: the ranks that have changed their places, until the job has passed the step of
+            their fault.
+        num_faults: how many root causes were on each node, in the whole job.
+        last_counted: the node whose fault has ended the last generation with a new step, and then
+            the nodes that have trained with it. It is empty if this fault does not count.
+        faulty_ranks: ranks whose faults have followed them to another node. They count for no node.
+        machines: the machine of each node, with the record that it had when it first joined.
+        unproven: nodes with an excluded slot, or that have failed a health check. Their machines
+            are listed when the job has committed a later step without them.
+        num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
+            job began, including excluded slots. With a mesh, it is at most the size of the first
+            mesh.
+        next_number: the number of the next worker that starts.
+        managed: a worker has reached `@resilient.train`. So the script has a train function.
+        can_have_spares: False if a spare has ended with NEEDS_RANK.
+        num_restarts: number of restarts before any worker reached a train function.
+        usual_step_s: the measured time of a step, from which some limits are derived; None before
+            it is known.
+        script_timeout_s: the longest timeout of the script's process groups that is known.
+        committed_step: the newest step that any worker is known to have committed.
+        persisted_step: the newest step that is known to be complete on disk.
+        damaged_steps: the checkpoints that were found damaged since the last committed step.
+        doubted_step: the newest checkpoint that a rank could not use; 0 if there was none. Workers
+            and agents still remember it. So up to this step, only a new look at the disk counts.
+        is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
+        in_memory: the complete checkpoints in the memory of each node.
+        resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
+            step, all later steps of older generations were given up. Entries that rule out nothing
+            more are removed. So the first entry has the step from which this start has begun.
+        mismatch: why the state of all ranks was discarded. The next committed step resets it.
+        errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
+            reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
+            the exit status, the line of the script). Each also adds (step, "any fault", its node).
+            If the job has skipped the code that has failed, the step is one that it never reaches.
+        deaths: number of deaths of each slot since the last committed step.
+        num_without_progress: number of generations in a row that ended without a committed step.
+    """
+
+    nodes: Mapping[str, int] = {}
+    incarnations: Mapping[str, int] = {}
+    losses: Mapping[str, int] = {}
+    unreachable_nodes: frozenset[str] = frozenset()
+    drain_requested_nodes: frozenset[str] = frozenset()
+    leaving_nodes: frozenset[str] = frozenset()
+    released_nodes: frozenset[str] = frozenset()
+    release_requests: Mapping[str, tuple[str, str]] = {}
+    serving_node: str = ""
+    excluded: frozenset[Slot] = frozenset()
+    unhealthy: frozenset[Slot] = frozenset()
+    suspects: Mapping[str, Finding] = {}
+    broken: Mapping[str, Finding] = {}
+    renewal: Finding | None = None
+    exchange: Exchange | None = None
+    num_faults: Mapping[str, int] = {}
+    last_counted: tuple[str, ...] = ()
+    faulty_ranks: frozenset[int] = frozenset()
+    machines: Mapping[str, Machine] = {}
+    unproven: Mapping[str, Finding] = {}
+    num_asked_ranks: int = 1
+    next_number: int = 0
+    managed: bool = False
+    can_have_spares: bool = True
+    num_restarts: int = 0
+    usual_step_s: float | None = None
+    script_timeout_s: float = 0.0
+    committed_step: int = 0
+    persisted_step: int | None = None
+    damaged_steps: tuple[int, ...] = ()
+    doubted_step: int = 0
+    is_young: bool = False
+    in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
+    resume_steps: tuple[tuple[int, int], ...] = ()
+    mismatch: Mismatch | None = None
+    errors_seen: frozenset[Symptom] = frozenset()
+    deaths: Mapping[Slot, int] = {}
+    num_without_progress: int = 0
+
+
+class NodeTest(Struct, frozen=True):
+    """A node test that has begun.
+
+    Attributes:
+        number: see `events.RunNodeTest`.
+        nodes: all that take part.
+        began_s: when it was ordered.
+        is_of_standby: the job trains meanwhile, so the links are tested without the devices.
+        results: the answers so far, by node; None when the conclusions are drawn.
+    """
+
+    number: int
+    nodes: frozenset[str]
+    began_s: float
+    is_of_standby: bool
+    results: Mapping[str, NodeResult] | None = {}
+
+
+class GenerationState(Struct, frozen=True):
+    """The knowledge about the generation of the current plan.
+
+    Attributes:
+        began_s: when its plan was published, or an unmodified script was started.
+        reached_step: the value of `committed_step` at that time.
+        stepped: it has committed a step.
+        step: the newest step that it is known to have committed; 0 if there is none.
+        is_step_known: one of its ranks has left it or has ended, and has told its last step.
+        finished_step: the step after which its train function has returned.
+        commit_status_unknown: no rank is left that knows whether it has committed a step.
+        ranks_possibly_training: ranks that were in it when the lease of their node ended.
+        killed_by_s: when the ranks that were killed last must be gone.
+        num_spare_deaths: the number of spares that have ended by themselves.
+        has_devices: its ranks train on devices of their own, such as GPUs.
+        pause_reason: why its ranks were told to pause; "" if they were not.
+        waiting, waiting_until_s: the ranks that stand still, and until when this is known.
+        debugged_until_s: until when a worker counts as being in a debugger.
+        test: the newest node test.
+        tested: for the nodes without a rank that were tested, whether they have passed. A test
+            may also show nothing about a node.
+    """
+
+    began_s: float = 0.0
+    reached_step: int = 0
+    stepped: bool = False
+    step: int = 0
+    is_step_known: bool = False
+    finished_step: int = 0
+    commit_status_unknown: bool = False
+    ranks_possibly_training: Ranks = 0
+    killed_by_s: float = -inf
+    num_spare_deaths: int = 0
+    has_devices: bool = False
+    pause_reason: str = ""
+    waiting: Ranks = 0
+    waiting_until_s: float = -inf
+    debugged_until_s: float = -inf
+    test: NodeTest | None = None
+    tested: Mapping[str, bool] = {}
+
+
+class RecoveryState(Struct, frozen=True):
+    """The evidence from which the next plan is made.
+
+    Attributes:
+        faults: the faults, in the order in which they were noticed.
+        stacks: the stacks of the ranks, which were read because of a fault.
+        scan_needed: ranks were lost with their nodes, and may have written a newer checkpoint.
+        scan_worker: the worker that is looking for such a checkpoint now.
+        scan_done: a worker has looked for it.
+        scan_problems: the errors of the storage, from each look that has failed.
+        needs_test: all nodes must be tested before the next plan.
+        tests_until_s: after this time, a failed test of all nodes is not repeated. None: there has
+            been no such test.
+        remedy: for the slow rank because of which the generation ends.
+        doubted: the nodes that the last test of all nodes has found bad, but with a doubt.
+        renewed: the workers that get new processes, because a symptom has come twice.
+    """
+
+    faults: tuple[Fault, ...] = ()
+    stacks: tuple[RankStack, ...] = ()
+    scan_needed: bool = False
+    scan_worker: Worker | None = None
+    scan_done: bool = False
+    scan_problems: tuple[str, ...] = ()
+    needs_test: bool = False
+    tests_until_s: float | None = None
+    remedy: Remedy | None = None
+    doubted: frozenset[str] = frozenset()
+    renewed: tuple[Worker, ...] = ()
+
+
+class Drain(Struct, frozen=True):
+    """The request to stop the whole job.
+
+    Attributes:
+        began_s: when the leader has got the request.
+        by_s: the end of the grace period, when everything must have ended.
+    """
+
+    signum: int
+    began_s: float
+    by_s: float
+
+    @property
+    def write_from_s(self) -> float:
+        """The job waits for nothing after this time, because it keeps half of its time for the
+        checkpoint."""
+        return (self.began_s + self.by_s) / 2
+
+    @property
+    def reason(self) -> str:
+        return stop_reason(self.signum)
+
+
+class Ending(Struct, frozen=True):
+    """The end of the job: its outcome, its reason for people, and the write of its last step.
+
+    Attributes:
+        by_s: when the job gives up the write.
+        publisher: the worker that writes the last step to disk; None if no write is under way.
+        shard_writers: the workers that still write further shards of that step.
+        attempt: identifies the current attempt to write that step; see `events.Persist`.
+        problem: why the last attempt has failed; "" if none has.
+        num_failures: the number of attempts that have failed.
+        retry_s: no attempt begins before this time.
+        is_written: an attempt has succeeded.
+        scripts_go_on: the train function has returned, and the code after it runs.
+        finished: all processes have ended, and no event has an effect any more.
+    """
+
+    outcome: Outcome
+    reason: str = ""
+    by_s: float = -inf
+    publisher: Worker | None = None
+    shard_writers: frozenset[Worker] = frozenset()
+    attempt: int = 0
+    problem: str = ""
+    num_failures: int = 0
+    retry_s: float = -inf
+    is_written: bool = False
+    scripts_go_on: bool = False
+    finished: bool = False
+
+
+class JobState(Durable, frozen=True):
+    """Everything that the coordinator remembers between two events.
+
+    A new leader has the durable part from the last plan. It makes the rest from this plan and from
+    the reports of the nodes (job/failover.py).
+
+    Attributes:
+        wait: what the job waits for; None while it simply trains.
+        plan: the plan of the current generation. In FORMING, it is the intended plan of generation
+            0.
+        parallel: the meshes that the train function allows; None if it asks for none.
+        roster: what the members of the plan are doing.
+        unranked: living workers without a rank: spares, and replacements that are not ready yet.
+        stores: address of the TCPStore of each later generation, as far as it is open.
+        cut_off_s: when the last of the unreachable nodes was lost. The waits for these nodes are
+            counted from this time.
+        root_cause: the root cause of the latest recovery, or of the end of the job.
+        last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
+        num_scale_ups: restarts of an unmodified script whose only reason was a new node.
+            `--max-restarts` does not count them.
+        avoided_node: the script has failed there before any training, and has got one more start
+            with a standby node in its place. `--max-restarts` does not count this one either.
+    """
+
+    config: Config
+    phase: Phase = Phase.FORMING
+    wait: Wait | None = None
+    plan: Plan | None = None
+    parallel: Parallel | None = None
+    roster: Roster = Roster()
+    unranked: Mapping[Worker, WorkerState] = {}
+    stores: Mapping[int, tuple[str, int]] = {}
+    cut_off_s: float = -inf
+    root_cause: Fault | None = None
+    last_call_over: bool = False
+    num_scale_ups: int = 0
+    avoided_node: str = ""
+    generation: GenerationState = GenerationState()
+    recovery: RecoveryState = RecoveryState()
+    drain: Drain | None = None
+    ending: Ending | None = None
+
+    @property
+    def outcome(self) -> Outcome | None:
+        """How the job ends; None while it continues."""
+        return None if self.ending is None else self.ending.outcome
+
+    @property
+    def finished(self) -> bool:
+        """Whether the job has ended, so that no event has an effect any more."""
+        return self.ending is not None and self.ending.finished
+
+    @property
+    def scripts_go_on(self) -> bool:
+        """Whether the training is over, and the scripts run the code after `main()`."""
+        return self.ending is not None and self.ending.scripts_go_on
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether this start of the job has committed a step."""
+        return bool(self.resume_steps) and self.committed_step > self.resume_steps[0][1]
+
+    @property
+    def doubts_disk(self) -> bool:
+        """Whether the disk may have a checkpoint whose report has not counted."""
+        return self.doubted_step > (self.persisted_step or 0)
+
+    @property
+    def deadline_s(self) -> float | None:
+        """The time limit of the wait; None without one."""
+        return None if self.wait is None else self.wait.until_s
+
+    def waits_for(self, *kinds: WaitKind) -> bool:
+        """Return whether the job has a wait of one of these kinds."""
+        return self.wait is not None and self.wait.kind in kinds
+
+    def is_current(self, generation: int) -> bool:
+        """Return whether this is the generation of the plan."""
+        return self.plan is not None and self.plan.generation == generation
+
+    def rank_of(self, worker: Worker) -> int | None:
+        """Return the rank of the worker in the plan. A worker whose node was lost has none any
+        more."""
+        if self.plan is None or worker in self.unranked:
+            return None
+        return self.plan.rank_of(worker)
+
+    def worker(self, worker: Worker) -> WorkerState | None:
+        """Return what is known of the worker; None if its process has ended or never existed."""
+        rank = self.rank_of(worker)
+        return self.unranked.get(worker) if rank is None else self.member_state(rank)
+
+    def workers_of(self, ranks: Ranks) -> list[Worker]:
+        """Return the workers with these ranks, in ascending order of workers."""
+        members = self.plan.members if self.plan else ()
+        return sorted([members[rank].worker for rank in iterate(ranks)])
+
+    def held(self) -> list[Group]:
+        """Return the copies that waiting ranks have reported. Ranks that were killed are left
+        out."""
+        roster = self.roster
+        waiting = roster.waiting & ~roster.killed
+        return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
+
+    @property
+    def barred_nodes(self) -> frozenset[str]:
+        """The nodes that get no rank, but keep their workers: leaving nodes and suspects."""
+        return self.leaving_nodes.union(self.suspects) if self.suspects else self.leaving_nodes
+
+    @property
+    def giving_nodes(self) -> frozenset[str]:
+        """The barred nodes that are not released, because the job may need their state."""
+        return self.barred_nodes - self.released_nodes
+
+    @property
+    def may_grow(self) -> bool:
+        """Return whether other nodes can join. Without a rendezvous, nodes have no incarnation."""
+        return self.config.max_nodes > 1 or any(self.incarnations.values())
+
+    @property
+    def min_world_size(self) -> int:
+        """Return the smallest number of ranks on which the user lets the job train.
+
+        Many scripts compute something else on fewer ranks, so this needs a permission. A range of
+        nodes allows as few ranks as its minimum has, whether nodes or single slots are missing.
+        """
+        if self.config.min_world_size is not None:
+            return self.config.min_world_size
+        mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
+        return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
+
+    def is_continued(self, state_copy: StateCopy) -> bool:
+        """Return whether the job has continued from the state in this copy.
+
+        A later generation may have resumed from an older step. Then the copy is of a branch that
+        the job has given up, and mixing both would corrupt the parameters.
+        """
+        step, generation = state_copy.step, state_copy.generation
+        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
+
+    def memory_of(self, node: str) -> tuple[StateCopy, ...]:
+        """Return the memory checkpoints of the node, without those that the job has given up."""
+        return tuple(filter(self.is_continued, self.in_memory.get(node, ())))
+
+    def may_hold(self, node: str) -> bool:
+        """Return whether the memory or a worker of the node has a copy, or may still report one."""
+        ranks = from_ranks(self.plan.ranks_on(node)) if self.plan else 0
+        unranked = (known for worker, known in self.unranked.items() if worker.node == node)
+        return (
+            bool(self.memory_of(node))
+            or any(known.may_hold for known in unranked)
+            or any(ranks & holders for holders, _ in self.held())
+        )
+
+    def member_state(self, rank: int) -> WorkerState | None:
+        """Return what is known of the member with that rank; None if its process has ended."""
+        status = self.roster.status_of(rank)
+        if status is None or self.plan is None:
+            return None
+        return WorkerState(
+            status,
+            self.plan.members[rank].slot,
+            self.plan.generation if self.plan.first_world_size else -1,
+            self.roster.state_copies_of(rank),
+            has(self.roster.killed, rank),
+        )
+
+    @property
+    def workers(self) -> Mapping[Worker, WorkerState]:
+        """All living workers. This builds a dictionary, so use it to describe a job and not for
+        decisions."""
+        members = self.plan.members if self.plan else ()
+        known = ((member.worker, self.member_state(member.rank)) for member in members)
+        return {**{w: state for w, state in known if state is not None}, **self.unranked}
+
+
+class Decision(NamedTuple):
+    """The result of one step of the coordinator.
+
+    Attributes:
+        state: the new state.
+        effects: what to do, in this order.
+        wake_s: call `step` again with TimePassed at this time; None if that is not needed.
+        reason: one sentence for people. It is never parsed.
+        faults: the faults that this step has noted.
+        cause: the root cause, if this step has chosen it or has learned more about it.
+        wait: what the job waits for from now on, if this step has changed it.
+    """
+
+    state: JobState
+    effects: tuple[Effect, ...] = ()
+    wake_s: float | None = None
+    reason: str = ""
+    faults: tuple[Fault, ...] = ()
+    cause: Fault | None = None
+    wait: Wait | None = None

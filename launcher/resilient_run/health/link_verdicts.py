@@ -1,0 +1,147 @@
+"""The verdicts on the links of a host: its network interfaces and its InfiniBand ports.
+
+Only a link that the training uses is judged, because most hosts have ports without a cable. A link
+that is down for a moment is no fault either, because NCCL repeats its packets.
+
+A host cannot tell its own broken cable from a broken switch, which concerns all hosts. So a bad
+link stops no rank. It only makes its node fail the node test, which compares the nodes.
+
+The functions here decide from the readings alone, and health/links.py reads the host. The
+variables are described at https://docs.nvidia.com/deeplearning/nccl/user-guide/docs/env.html.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+
+from resilient_run.health.checks import Check, Verdict
+
+NUM_FLAPS, FLAP_S = 3, 600.0
+"""A link flaps if it has gone down this many times within this time."""
+
+
+@dataclass(frozen=True)
+class LinkReading:
+    """The measured state of a network interface or an InfiniBand port.
+
+    Attributes:
+        name: of the interface, or of the InfiniBand device.
+        port: the number of the InfiniBand port; None for an interface.
+        has_address: the interface has an address that other hosts can use.
+    """
+
+    name: str
+    is_up: bool
+    port: int | None = None
+    has_address: bool = False
+
+    @property
+    def label(self) -> str:
+        """The name as NCCL writes it, such as "eth0" or "mlx5_0:1"."""
+        return self.name if self.port is None else f"{self.name}:{self.port}"
+
+
+# ---------------------------------------------------------------- what the training uses
+
+
+def retry_s(variables: Mapping[str, str]) -> float:
+    """Return for how many seconds NCCL repeats a packet over InfiniBand before it gives up."""
+    exponent = _number(variables.get("NCCL_IB_TIMEOUT", ""), 20)
+    num_retries = _number(variables.get("NCCL_IB_RETRY_CNT", ""), 7)
+    return 4.096e-6 * 2.0**exponent * num_retries if 0 < exponent < 32 else inf
+
+
+def _number(text: str, default: int) -> int:
+    return int(text) if text.isdecimal() else default
+
+
+def allows(setting: str, name: str, port: int | None = None) -> bool:
+    """Return whether a value of NCCL_SOCKET_IFNAME or NCCL_IB_HCA allows a link.
+
+    The value lists the beginnings of names. After "=", it lists whole names. After "^", it lists
+    the links that must not be used. A number after a colon chooses a port.
+    """
+    is_exact = setting.removeprefix("^").startswith("=")
+    return _is_listed(setting, name, port, is_exact) != setting.startswith("^")
+
+
+def _is_listed(setting: str, name: str, port: int | None, is_exact: bool) -> bool:
+    for entry in filter(None, setting.lstrip("^=").split(",")):
+        prefix, number, *_ = *entry.split(":"), ""
+        is_same = name == prefix if is_exact else name.startswith(prefix)
+        if is_same and (port is None or _number(number, port) == port):
+            return True
+    return False
+
+
+def used_links(first: Sequence[LinkReading], variables: Mapping[str, str]) -> list[str]:
+    """Return the labels of the links that the training uses.
+
+    Args:
+        first: the reading from the start of the job, with the interfaces in the kernel's order.
+        variables: the environment of a rank.
+    """
+    interfaces = [link for link in first if link.port is None]
+    of_gloo = variables.get("GLOO_SOCKET_IFNAME", "").split(",")
+    used = [link for link in interfaces if link.name in of_gloo]
+    if setting := variables.get("NCCL_SOCKET_IFNAME"):
+        allowed = [link for link in interfaces if link.has_address and allows(setting, link.name)]
+        # NCCL always needs the first one. Further ones may belong to containers, and come and go.
+        used += sorted(allowed, key=lambda link: not link.is_up)[:1]
+    used += [link for link in first if link.port is not None and _is_port_used(link, variables)]
+    return list(dict.fromkeys(link.label for link in used))
+
+
+def _is_port_used(link: LinkReading, variables: Mapping[str, str]) -> bool:
+    """Return whether NCCL may use a port, and it is either active or asked for by its full name."""
+    if variables.get("NCCL_IB_DISABLE") == "1" or variables.get("NCCL_NET", "").lower() == "socket":
+        return False
+    if not (setting := variables.get("NCCL_IB_HCA")):
+        return link.is_up
+    # A device may have a second port without a cable.
+    entries = {":".join(entry.split(":")[:2]) for entry in setting.lstrip("=").split(",")}
+    is_named = link.label in entries or (link.port == 1 and link.name in entries)
+    return allows(setting, link.name, link.port) and (link.is_up or is_named)
+
+
+# ---------------------------------------------------------------- what has become of a link
+
+
+@dataclass(frozen=True)
+class LinkHistory:
+    """All readings of one link so far. Times are seconds of a monotonic clock.
+
+    Attributes:
+        up_s: when it was last seen up.
+        falls_s: when it has gone down, for the last NUM_FLAPS times.
+    """
+
+    is_up: bool = False
+    up_s: float = -inf
+    falls_s: tuple[float, ...] = ()
+
+    def after(self, is_up: bool, now_s: float) -> LinkHistory:
+        """Return the history with one more reading."""
+        falls_s = (*self.falls_s, now_s) if self.is_up and not is_up else self.falls_s
+        return LinkHistory(is_up, now_s if is_up else self.up_s, falls_s[-NUM_FLAPS:])
+
+
+def judge(label: str, history: LinkHistory, now_s: float, patience_s: float) -> Check:
+    """Return the check of a link that the training uses.
+
+    Args:
+        patience_s: how long the link may be down; see `retry_s`.
+    """
+    name, down_s = f"link.{label}", now_s - history.up_s
+    why = "look at its cable and at the switch"
+    if not history.is_up and down_s >= patience_s:
+        reading = "down since the start" if down_s == inf else f"down for {down_s:.0f} s"
+        return Check(name, reading, Verdict.EXCLUDE, why)
+    if sum(now_s - its < FLAP_S for its in history.falls_s) >= NUM_FLAPS:
+        reading = f"down {NUM_FLAPS} times within {FLAP_S / 60:g} minutes"
+        return Check(name, reading, Verdict.EXCLUDE, why)
+    if not history.is_up:
+        return Check(name, "down", Verdict.WARN, f"if it does not come back, {why}")
+    return Check(name, "up", Verdict.OK)

@@ -1,0 +1,87 @@
+"""Reads the links of a host, and follows them from one reading to the next.
+
+health/link_verdicts.py says which links count, and what follows from their state.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import socket
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from resilient_run.health.checks import Check
+from resilient_run.health.link_verdicts import LinkHistory, LinkReading, judge, retry_s, used_links
+
+_INFINIBAND = Path("/sys/class/infiniband")
+_GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))
+_IP = (socket.AF_INET, socket.AF_INET6)
+_NCCL_CONF = Path("/etc/nccl.conf")
+
+
+class Links:
+    """The links of this host, since the first reading."""
+
+    def __init__(self) -> None:
+        self._first: list[LinkReading] = []
+        self._histories: dict[str, LinkHistory] = {}
+        self._of_files = _variables_of_files()
+
+    def checks(
+        self, links: list[LinkReading], variables: Mapping[str, str], now_s: float
+    ) -> list[Check]:
+        """Take in a reading, and return the checks of the links that the training uses.
+
+        Args:
+            variables: the environment of a rank.
+            now_s: the monotonic clock.
+        """
+        self._first = self._first or links
+        up = {link.label for link in links if link.is_up}  # a link may also disappear
+        for label in (link.label for link in self._first):
+            history = self._histories.get(label, LinkHistory())
+            self._histories[label] = history.after(label in up, now_s)
+        variables = {**self._of_files, **variables}
+        used, patience_s = used_links(self._first, variables), retry_s(variables)
+        return [judge(label, self._histories[label], now_s, patience_s) for label in used]
+
+
+def read_links() -> list[LinkReading]:
+    """Return the interfaces and the ports. A driver can block this call.
+
+    Raises:
+        OSError: the interfaces cannot be listed.
+    """
+    states, links = psutil.net_if_stats(), []
+    for name, entries in psutil.net_if_addrs().items():
+        addresses = [its.address for its in entries if its.family in _IP]
+        is_up = name in states and states[name].isup
+        links.append(LinkReading(name, is_up, has_address=any(map(is_reachable, addresses))))
+    # Only NCCL uses the ports, and it needs GPUs.
+    has_gpus = os.environ.get("CUDA_VISIBLE_DEVICES") != "" and any(map(Path.exists, _GPU_DRIVERS))
+    for port in sorted(_INFINIBAND.glob("*/ports/[0-9]*")) if has_gpus else ():
+        with suppress(OSError):
+            is_active = (port / "state").read_text().startswith("4:")  # "4: ACTIVE"
+            links.append(LinkReading(port.parts[-3], is_active, int(port.name)))
+    return links
+
+
+def is_reachable(address: str) -> bool:
+    """Return whether other hosts can use this IP address."""
+    known = ipaddress.ip_address(address)
+    return not (known.is_loopback or known.is_link_local or known.is_unspecified)
+
+
+def _variables_of_files() -> dict[str, str]:
+    """Return the variables from NCCL's own files, with which a cluster often chooses the ports."""
+    variables = {}
+    for path in (_NCCL_CONF, os.environ.get("NCCL_CONF_FILE") or "~/.nccl.conf"):
+        with suppress(OSError):
+            for line in Path(os.path.expanduser(path)).read_text(errors="replace").splitlines():
+                name, _, value = line.partition("=")
+                variables[name] = value.strip()
+    return variables

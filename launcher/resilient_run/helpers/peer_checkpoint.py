@@ -1,0 +1,155 @@
+"""Sends memory checkpoints to the memory of another node, so that they survive their own node.
+
+This code runs in the writer processes. The nodes of a generation form a ring, and each node sends
+to the next one. So a shard is lost only if two neighbours fail at the same time. The agents open
+and authenticate one connection for each checkpoint, and pass it to their writer processes.
+
+The sender sends the record, the content and a checksum. The receiver confirms the record and the
+checksum with one byte each. The receiver only fills empty slots. The ranks decide which checkpoints
+are erased, because only they know which step is complete on all nodes; see memory_checkpoint.py.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+import threading
+import time
+import zlib
+from collections.abc import Callable
+from contextlib import suppress
+
+from resilient.host_memory import free_memory_bytes
+from resilient.protocol.node_memory import (
+    MAX_SHARDS,
+    SLOTS_PER_SHARD,
+    MemoryCheckpoint,
+    NodeMemory,
+    slots_of,
+)
+
+TIMEOUT_S = 10.0
+"""A transfer fails after this time without progress. Retries also end after this time."""
+MAX_SHARE_OF_MEMORY = 0.5
+"""The largest part of the free memory that the received shards of one step may take."""
+
+_RETRY_S = 0.02
+_MAX_WORLD_SIZE = 1 << 20
+_CHUNK_BYTES = 1 << 20
+_RECORD = struct.Struct(f"!{len(MemoryCheckpoint._fields)}q")
+_CONTINUE, _STORED, _NO_MEMORY = b"c", b"s", b"m"
+
+
+def send(
+    memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
+) -> str:
+    """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
+    deadline_s, began_s = time.monotonic() + TIMEOUT_S, time.thread_time()
+    while checkpoint in memory.unsent():
+        try:
+            with connect() as connection:
+                has_arrived = _send_once(memory, checkpoint, connection)
+            problem = "" if has_arrived else "that node has too little free memory"
+        except OSError as error:
+            problem = str(error) or type(error).__name__
+            if time.monotonic() < deadline_s:
+                time.sleep(_RETRY_S)
+                continue
+        if checkpoint in memory.unsent():
+            memory.end_sending(checkpoint, None if problem else time.thread_time() - began_s)
+            return problem
+    return ""
+
+
+def _send_once(memory: NodeMemory, checkpoint: MemoryCheckpoint, connection: socket.socket) -> bool:
+    """Return whether the other node has stored the checkpoint."""
+    connection.settimeout(TIMEOUT_S)
+    record = _RECORD.pack(*checkpoint)
+    connection.sendall(record)
+    if (answer := _read(connection, 1)) != _CONTINUE:
+        return answer == _STORED
+    checksum = zlib.crc32(record)
+    for start in range(0, checkpoint.num_bytes, _CHUNK_BYTES):
+        size = min(_CHUNK_BYTES, checkpoint.num_bytes - start)
+        chunk = memory.read_bytes(checkpoint.slot, start, size)
+        checksum = zlib.crc32(chunk, checksum)
+        connection.sendall(chunk)
+    if checkpoint not in memory.unsent():
+        raise ConnectionError("a rank may have written to the slot during the transfer")
+    connection.sendall(checksum.to_bytes(4, "big"))
+    return _read(connection, 1) == _STORED
+
+
+class PeerReceiver:
+    """Stores the checkpoints that the previous node sends. Each connection has its own thread."""
+
+    def __init__(self, memory: NodeMemory) -> None:
+        self._memory = memory
+        self._lock = threading.Lock()
+        # The only connection that may write to each pair of slots. A new connection does not wait
+        # for the old one, whose sender may be gone.
+        self._owners: dict[range, socket.socket] = {}
+        self._sizes: dict[socket.socket, tuple[int, int]] = {}  # the slot and size of each transfer
+
+    def receive(self, connection: socket.socket) -> None:
+        """Receive one checkpoint. After an error, the sender sees a closed connection."""
+        with connection, suppress(OSError):
+            connection.settimeout(TIMEOUT_S)
+            connection.sendall(self._store(connection))
+        with self._lock:
+            self._sizes.pop(connection, None)
+
+    def _store(self, connection: socket.socket) -> bytes:
+        memory, record = self._memory, _read(connection, _RECORD.size)
+        sent = MemoryCheckpoint._make(_RECORD.unpack(record))
+        index = sent.slot // SLOTS_PER_SHARD
+        is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
+        if not (is_shard and 0 <= index < MAX_SHARDS and sent.num_bytes > 0 and sent.step >= 0):
+            raise ConnectionError("the record is malformed")
+        if sent.generation != memory.generation:
+            raise ConnectionError("the checkpoint does not belong to this generation")
+        pair = slots_of(index).received
+        with self._lock:
+            self._owners[pair] = connection
+        held = {its.slot: its.version for its in memory.checkpoints() if its.slot in pair}
+        if sent.version in held.values():
+            return _STORED  # the sender has missed the earlier confirmation
+        slot = next((slot for slot in pair if slot not in held), None)
+        if slot is None:
+            raise ConnectionError("the ranks of this node have not erased the older checkpoint yet")
+        with self._lock:
+            # The other shards arrive at the same time, and need their memory, too.
+            self._sizes[connection] = slot, sent.num_bytes
+            sizes = dict(self._sizes.values()).items()
+            needed_bytes = sum(max(size - memory.num_reserved_bytes(at), 0) for at, size in sizes)
+        if needed_bytes and needed_bytes > MAX_SHARE_OF_MEMORY * free_memory_bytes():
+            return _NO_MEMORY
+
+        def check_owner() -> None:
+            if self._owners[pair] is not connection or sent.generation != memory.generation:
+                raise ConnectionError("the transfer is out of date")
+
+        connection.sendall(_CONTINUE)
+        checksum = zlib.crc32(record)
+        for start in range(0, sent.num_bytes, _CHUNK_BYTES):
+            chunk = _read(connection, min(_CHUNK_BYTES, sent.num_bytes - start))
+            checksum = zlib.crc32(chunk, checksum)
+            with self._lock:
+                check_owner()
+                memory.write_bytes(slot, start, chunk)
+        if _read(connection, 4) != checksum.to_bytes(4, "big"):
+            raise ConnectionError("the checkpoint was damaged on its way")
+        with self._lock:
+            check_owner()
+            memory.complete(sent._replace(number=time.monotonic_ns(), slot=slot))
+        return _STORED
+
+
+def _read(connection: socket.socket, num_bytes: int) -> bytes:
+    parts = []
+    while num_bytes:
+        parts.append(connection.recv(num_bytes))
+        if not parts[-1]:
+            raise ConnectionError("that node has closed the connection")
+        num_bytes -= len(parts[-1])
+    return b"".join(parts)

@@ -1,0 +1,141 @@
+"""The names of a job's keys in etcd, and the values that codec.py does not encode.
+
+All keys begin with `{prefix}/{run_id}/`. The second column says whose lease a key has: that of the
+job, or that of a node.
+
+    job                       job    the secret of this job, and the options that all nodes share
+    nodes/NODE                node   the node is in the job
+    gone/NODE                 job    the last incarnation that was removed, and whether its workers
+                                     are known to be dead; written when the node is removed
+    leader                    node   the leader; deleted when the job ends
+    plan                      job    the last plan
+    orders/TERM/NUMBER        job    the orders since the plan before the last one
+    heartbeat                 job    written every minute, so that a watch always has an event
+                                     that is newer than the last compaction of etcd
+    closed                    job    how the job has ended
+    reports/NODE/INC/NUMBER   node   reports that no plan has taken into account yet; NUMBER is that
+                                     of the last report in the value
+    reports/NODE/INC/advice   node   the last event that is not stored (see Rendezvous.advise)
+
+The reports come last in the alphabet, so one range has all other keys.
+
+The keys of a node are deleted when its lease ends. Every node renews the lease of the job. The last
+node that leaves after the end of the job deletes the keys of the job. If all nodes have crashed,
+the keys disappear an hour later.
+
+With `--rdzv-conf remember`, the key `{prefix}/{run_id}` says that the job is done. It lies outside
+of the other keys, and has a lease of its own.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from resilient.errors import ConfigError
+from resilient.protocol.wire import WireError
+from resilient_run.rendezvous import Lease
+from resilient_run.rendezvous.etcd.client import prefix_end
+
+T = TypeVar("T")
+
+
+class JobValue(msgspec.Struct, frozen=True):
+    """The job.
+
+    Attributes:
+        secret: a random text. It tells this job from a later one with the same id, and it keeps
+            those who cannot read etcd away from the ports of the agents.
+    """
+
+    secret: str
+    spec: dict[str, str]
+
+
+class NodeValue(msgspec.Struct, frozen=True):
+    num_slots: int
+    address: str
+    identity: str
+    role: str = ""
+
+
+class GoneValue(msgspec.Struct, frozen=True):
+    """The last incarnation of a node that was removed.
+
+    Attributes:
+        lease: the lease of this incarnation. If the removal was interrupted, another attempt
+            revokes it.
+        certain: the last incarnation whose workers are known to be dead. 0: none.
+    """
+
+    incarnation: int
+    lease: int
+    certain: int
+
+
+class LeaderValue(msgspec.Struct, frozen=True):
+    node: str
+    incarnation: int
+
+
+class Keys:
+    """The keys of one job. Incarnations, terms and numbers are padded with zeros, so that keys have
+    their order."""
+
+    def __init__(self, prefix: str, run_id: str) -> None:
+        self.root = f"{prefix.rstrip('/')}/{run_id}/".encode()
+        self.end = prefix_end(self.root)
+        self.done = self.root[:-1]
+        self.job = self.root + b"job"
+        self.leader = self.root + b"leader"
+        self.plan = self.root + b"plan"
+        self.closed = self.root + b"closed"
+        self.heartbeat = self.root + b"heartbeat"
+        self.reports = self.root + b"reports/"
+        self.nodes = self.root + b"nodes/"
+        self.nodes_end = prefix_end(self.nodes)
+        self.orders = self.root + b"orders/"
+        self.orders_end = prefix_end(self.orders)
+
+    def node(self, name: str) -> bytes:
+        return self.nodes + name.encode()
+
+    def gone(self, name: str) -> bytes:
+        return self.root + b"gone/" + name.encode()
+
+    def order(self, term: int, number: int) -> bytes:
+        return self.orders + b"%020d/%010d" % (term, number)
+
+    def report(self, lease: Lease, number: int) -> bytes:
+        return self._of_incarnation(lease) + b"%010d" % number
+
+    def advice(self, lease: Lease) -> bytes:
+        return self._of_incarnation(lease) + b"advice"
+
+    def _of_incarnation(self, lease: Lease) -> bytes:
+        return self.reports + b"%s/%020d/" % (lease.node.encode(), lease.incarnation)
+
+
+def check_name(what: str, name: str) -> None:
+    """Raise ConfigError if the name cannot be a part of a key."""
+    if not name or "/" in name or not name.isprintable():
+        raise ConfigError(
+            f"{name!r} cannot be the name of a {what}. Use printable characters and no slash"
+        )
+
+
+def encoded(value: msgspec.Struct) -> bytes:
+    return msgspec.msgpack.encode(value)
+
+
+def decoded(value: bytes, kind: type[T]) -> T:
+    """Return the value as an object of this class. Raise WireError if it is invalid."""
+    try:
+        return msgspec.msgpack.decode(value, type=kind)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise WireError(f"not a {kind.__name__}: {error}") from None
+
+
+def leader_value(lease: Lease) -> bytes:
+    return encoded(LeaderValue(lease.node, lease.incarnation))

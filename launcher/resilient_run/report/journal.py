@@ -1,0 +1,273 @@
+"""The lines of a journal, and how to find and read it.
+
+A journal has a `Header`, and then a `Record` for each decision of the coordinator. Each line is one
+of these structs as JSON. A record has the facts that the coordinator has established, such as the
+faults and their root cause. So no reader has to derive them from the events.
+
+The agent appends each line with one write, and can be killed at any byte. So only the last line can
+be incomplete, and it is ignored. The report says how many other lines are damaged.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass
+from typing import BinaryIO
+
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from resilient.errors import ConfigError
+from resilient.protocol.events import Effect, Event, Message
+from resilient.protocol.model import Config, Fault, Outcome, Phase, Wait
+from resilient_run.decisions.cluster.log import Published
+from resilient_run.decisions.job.failover import FailoverInputs
+from resilient_run.decisions.state import Decision
+
+FILE_NAME = "journal.jsonl"
+VERSION = 4
+MAX_LINE_BYTES = 64 * 2**20
+"""No file in a log directory has a longer line, unless it is damaged."""
+UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+"""Exceptions that damaged JSON raises, when it is decoded or when a value in it is used."""
+
+
+class Header(Struct, frozen=True):
+    """The first line of a journal.
+
+    Attributes:
+        start_unix_s, now_s: the start of the agent, since the epoch and on its monotonic clock.
+        script: the name of the script without its directory. The command line is left out, because
+            it may contain passwords, and users attach journals to bug reports.
+    """
+
+    version: int
+    config: Config
+    start_unix_s: float
+    now_s: float = field(name="now")
+    script: str = ""
+
+
+class TookOver(Message, frozen=True):
+    """A new leader continues the work of another one. Its first state follows from `inputs`.
+
+    Attributes:
+        reported: the inputs without the last plan.
+        published: the last plan with its archive, in MessagePack. JSON could not hold the archive,
+            because it allows only texts as keys.
+    """
+
+    term: int
+    reported: FailoverInputs
+    published: bytes
+
+    @classmethod
+    def of(cls, term: int, inputs: FailoverInputs) -> TookOver:
+        return cls(term, replace(inputs, published=None), msgspec.msgpack.encode(inputs.published))
+
+    def __post_init__(self) -> None:
+        _ = self.inputs  # a damaged plan must make the line unreadable, and not fail in a reader
+
+    @property
+    def inputs(self) -> FailoverInputs:
+        return replace(self.reported, published=_published.decode(self.published))
+
+
+class InBucket(Message, frozen=True):
+    """This step is the newest one in the object storage. No decision depends on it."""
+
+    step: int
+
+
+class GaveUp(Message, frozen=True):
+    """The agent ends without a decision of the coordinator. The record has the reason."""
+
+    outcome: Outcome = Outcome.UNRECOVERABLE
+
+
+class Record(Struct, frozen=True, omit_defaults=True):
+    """An event, and the `Decision` that followed. Fields with their default are not written.
+
+    Attributes:
+        now_s: the time of the event, on the monotonic clock of the agent.
+        phase: the phase after the event. None: the coordinator has no part in this record.
+    """
+
+    now_s: float = field(name="now")
+    event: Event | TookOver | InBucket | GaveUp
+    phase: Phase | None
+    effects: tuple[Effect, ...]
+    reason: str = ""
+    faults: tuple[Fault, ...] = ()
+    cause: Fault | None = None
+    wait: Wait | None = None
+
+    @classmethod
+    def of(cls, now_s: float, event: Event, decision: Decision) -> Record:
+        facts = decision.faults, decision.cause, decision.wait
+        return cls(now_s, event, decision.state.phase, decision.effects, decision.reason, *facts)
+
+
+class _Versioned(Struct):
+    """The part of the header that is the same in all versions."""
+
+    version: int
+
+
+_published = msgspec.msgpack.Decoder(Published | None)
+_record = msgspec.json.Decoder(Record)
+
+
+@dataclass(frozen=True)
+class Journal:
+    """The journal of a job.
+
+    Attributes:
+        records: the records in their order.
+        damaged_lines: the numbers of the lines that cannot be read, without an incomplete last
+            line. The header is line 1.
+    """
+
+    path: str
+    header: Header
+    records: tuple[Record, ...] = ()
+    damaged_lines: tuple[int, ...] = ()
+
+
+def find_journal(directory: str) -> str:
+    """Return the path of the newest journal in a log directory, or in a run directory in it.
+
+    Args:
+        directory: the directory, or the journal itself.
+
+    Raises:
+        ConfigError: there is no journal.
+    """
+    if os.path.isfile(directory):
+        return directory
+    if not os.path.exists(directory):
+        raise ConfigError(f"there is no directory {directory!r}: give the job's log directory")
+    if not os.path.isdir(directory):
+        raise ConfigError(_neither(directory))
+    candidates = [directory]
+    try:
+        with os.scandir(directory) as entries:
+            candidates += [entry.path for entry in entries if entry.is_dir()]
+        owners = {os.getuid(), os.stat(directory).st_uid}
+    except OSError as error:
+        raise ConfigError(f"cannot read the directory {directory!r}: {error.strerror}") from None
+    found = newest_journal(candidates, owners)
+    if found is None:
+        raise ConfigError(
+            f"no {FILE_NAME} in {directory!r} or in a directory in it: give the directory that "
+            "resilient-run was given with --log-dir, or the one that it names at its start"
+        )
+    return found
+
+
+def newest_journal(directories: Iterable[str], owners: Collection[int]) -> str | None:
+    """Return the newest journal in the directories that belong to one of these users.
+
+    In a directory that everybody can write to, another user could otherwise leave a newer journal.
+    """
+    found = []
+    for directory in directories:
+        path = os.path.join(directory, FILE_NAME)
+        try:
+            owner, status = os.stat(directory).st_uid, os.stat(path)
+        except OSError:
+            continue  # there is none, or it has been removed
+        if owner in owners and stat.S_ISREG(status.st_mode):
+            found.append((status.st_mtime_ns, path))
+    return max(found)[1] if found else None
+
+
+def lines_of(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the lines, and then the text after the last newline, which is "" or an incomplete line.
+
+    A damaged file can have any size. So reading ends at a line that is too long.
+    """
+    line = b"\n"
+    while line.endswith(b"\n"):
+        line = file.readline(MAX_LINE_BYTES)
+        yield line
+    if len(line) == MAX_LINE_BYTES:
+        yield b""
+
+
+class GrowingFile:
+    """A file that a running job appends lines to."""
+
+    def __init__(self, path: str) -> None:
+        self.path = path
+        self._offset = 0
+
+    def new_lines(self, num_bytes: int = 2**20) -> list[bytes]:
+        """Return the complete lines that follow the last call's, of about so many bytes."""
+        try:
+            with open(self.path, "rb") as file:
+                file.seek(self._offset)
+                lines = file.readlines(num_bytes)
+        except OSError:
+            return []
+        if lines and not lines[-1].endswith(b"\n"):
+            lines.pop()  # the rest of it is still to come
+        self._offset += sum(map(len, lines))
+        return lines
+
+
+def read_journal(path: str, unwritten: bytes = b"") -> Journal:
+    """Read the journal of a job, which may still run.
+
+    Args:
+        unwritten: the end of the journal, if a full disk has not taken it.
+
+    Raises:
+        ConfigError: the file cannot be read, or its first line is not a journal's.
+    """
+    try:
+        if os.path.exists(path) and not os.path.isfile(path):
+            raise ConfigError(_neither(path))  # to open a pipe would wait for somebody to write
+        with open(path, "rb") as file:
+            *lines, torn = lines_of(file)
+    except OSError as error:
+        raise ConfigError(f"cannot read the journal {path!r}: {error.strerror}") from None
+    lines += (torn + unwritten).split(b"\n")
+    torn = lines.pop()  # empty after a complete last line
+    if not lines and torn:
+        lines, torn = [torn], b""  # a header without its newline: complete or not, json tells
+    header = parse_header(lines[0] if lines else b"", path)
+    parsed = list(map(parse_record, lines[1:]))
+    damaged = (number for number, record in enumerate(parsed, start=2) if record is None)
+    return Journal(path, header, tuple(filter(None, parsed)), tuple(damaged))
+
+
+def _neither(path: str) -> str:
+    return (
+        f"{path!r} exists, and is neither a journal's file nor a directory: give the job's log "
+        "directory, or the journal in it"
+    )
+
+
+def parse_header(line: bytes, path: str) -> Header:
+    """Return the first line of a journal. Raise ConfigError if it is not one of this version."""
+    try:
+        version = msgspec.json.decode(line, type=_Versioned).version
+        if version == VERSION:
+            return msgspec.json.decode(line, type=Header)
+    except (msgspec.DecodeError, *UNREADABLE) as error:
+        raise ConfigError(
+            f"{path!r} is not a journal: its first line is damaged: {error}"
+        ) from None
+    raise ConfigError(f"{path!r} is a journal of version {version}; this release reads {VERSION}")
+
+
+def parse_record(line: bytes) -> Record | None:
+    """Return a line of the journal as a record, or None if the line is damaged."""
+    try:
+        return _record.decode(line)
+    except (msgspec.DecodeError, *UNREADABLE):
+        return None

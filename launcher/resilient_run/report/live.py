@@ -1,0 +1,87 @@
+"""The page of a job: what it shows, and the file that shows it.
+
+`resilient-run --dashboard` serves the page of a running job, and the page asks for new data every
+second. `resilient report --html` writes the same page with the data inside.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from resilient.protocol.model import Config
+from resilient_run.report.as_json import summary_to_json
+from resilient_run.report.journal import (
+    VERSION,
+    GrowingFile,
+    Header,
+    Journal,
+    parse_header,
+    parse_record,
+)
+from resilient_run.report.metrics import Curve, LoggedValues
+from resilient_run.report.summary import Summarizer, Summary
+
+MAX_SHOWN = 100
+"""The newest generations, recoveries and scale-ups that the page shows."""
+_NO_DATA = '<script type="application/json" id="data">null</script>'
+
+
+class Follower:
+    """Reads the run directory of a running job piece by piece.
+
+    `read` takes in only what the job has written since the last call, so a long job does not make
+    it slower.
+    """
+
+    def __init__(self, journal: str) -> None:
+        self.curve = Curve("loss")
+        self._journal = GrowingFile(journal)
+        self._logged = LoggedValues(os.path.dirname(journal))
+        self._header: Header | None = None
+        self._summarizer = Summarizer()
+
+    def read(self, now_s: float) -> Summary:
+        """Return the summary at this time of the agent's monotonic clock."""
+        for line in self._journal.new_lines():
+            if self._header is None:
+                self._header = parse_header(line, self._journal.path)
+            elif record := parse_record(line):
+                self._summarizer.read(record)
+        for logged in self._logged.new_lines():
+            self.curve.add(*logged)
+        header = self._header or Header(VERSION, Config(), time.time(), now_s)  # it has not begun
+        return self._summarizer.summary(Journal(self._journal.path, header), now_s)
+
+
+def page_data(summary: Summary, curve: Curve) -> dict[str, Any]:
+    """Return what the page shows of the past of a job."""
+    newest = replace(
+        summary,
+        generations=summary.generations[-MAX_SHOWN:],
+        recoveries=summary.recoveries[-MAX_SHOWN:],
+        scale_ups=summary.scale_ups[-MAX_SHOWN:],
+        meshes=summary.meshes[-1:],
+    )
+    return {
+        "title": summary.journal.header.script,
+        **summary_to_json(newest),
+        "num_recoveries": len(summary.recoveries),
+        "usual_step_s": summary.usual_step_s,
+        "curve": {"name": curve.name, "points": curve.points()},
+    }
+
+
+def page(data: Mapping[str, Any] | None = None) -> str:
+    """Return the page as HTML. Without data, it asks its server for them."""
+    text = Path(__file__).with_name("live.html").read_text(encoding="utf-8")
+    if data is None:
+        return text
+    # "<" could end the script element. A line like "</script>" may be in the name of an exception.
+    inside = json.dumps(data).replace("<", "\\u003c")
+    return text.replace(_NO_DATA, _NO_DATA.replace("null", inside))

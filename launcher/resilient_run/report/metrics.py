@@ -1,0 +1,147 @@
+"""Reads the values that the train function has logged with `job.log`.
+
+If a step was repeated after a fault, the values of the newest generation count.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator, Mapping
+
+from resilient_run.report.journal import (
+    FILE_NAME,
+    MAX_LINE_BYTES,
+    UNREADABLE,
+    GrowingFile,
+    find_journal,
+    lines_of,
+)
+
+DIRECTORY = "metrics"
+MAX_POINTS = 1000
+
+
+class Curve:
+    """The curve of one logged value over the steps. It has at most MAX_POINTS points.
+
+    The steps are divided into intervals of equal length. Of each interval, the first logged step is
+    kept. When there are too many intervals, they become twice as long.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._interval = 1
+        self._kept: dict[int, tuple[int, int, list[float]]] = {}  # step, generation, values
+
+    def add(self, step: int, generation: int, values: Mapping[str, float]) -> None:
+        """Take in what one rank has logged at a step. The order of the calls does not matter."""
+        if self.name not in values:
+            return
+        value = values[self.name]
+        kept = self._kept.get(step // self._interval)
+        if kept is None or (step, -generation) < (kept[0], -kept[1]):
+            self._kept[step // self._interval] = step, generation, [value]
+        elif (step, generation) == kept[:2]:
+            kept[2].append(value)
+        if len(self._kept) > MAX_POINTS:
+            self._interval *= 2
+            before, self._kept = self._kept, {}
+            for kept in sorted(before.values(), key=lambda one: one[0]):
+                self._kept.setdefault(kept[0] // self._interval, kept)
+
+    def points(self) -> list[tuple[int, float]]:
+        """Return (step, mean over the ranks), in the order of the steps."""
+        kept = sorted(self._kept.values(), key=lambda one: one[0])
+        return [(step, sum(values) / len(values)) for step, _, values in kept]
+
+
+class LoggedValues:
+    """Reads the values that the ranks of a node log, while the job runs."""
+
+    def __init__(self, run_directory: str) -> None:
+        self._directory = os.path.join(run_directory, DIRECTORY)
+        self._files: dict[str, GrowingFile] = {}
+
+    def new_lines(self) -> Iterator[tuple[int, int, dict[str, float]]]:
+        """Yield the step, the generation and the values of each line since the last call."""
+        for name in _listed(self._directory):
+            file = self._files.setdefault(name, GrowingFile(os.path.join(self._directory, name)))
+            while lines := file.new_lines():
+                yield from filter(None, map(parse_logged, lines))
+
+
+def curve_of(logdir: str, name: str) -> Curve:
+    """Return the curve of a job. It has no points if the value was not logged.
+
+    For a job on several nodes, only the values in this log directory are read.
+    """
+    curve = Curve(name)
+    for directory in _directories_of(find_journal(logdir)):
+        for file_name in _listed(os.path.join(directory, DIRECTORY)):
+            with open(os.path.join(directory, DIRECTORY, file_name), "rb") as file:
+                for logged in filter(None, map(parse_logged, lines_of(file))):
+                    curve.add(*logged)
+    return curve
+
+
+def parse_logged(line: bytes) -> tuple[int, int, dict[str, float]] | None:
+    """Return the step, the generation and the values of a line; None if a kill has torn it."""
+    try:
+        as_json = json.loads(line)
+        values = {
+            str(k): float(value) for k, value in as_json["values"].items() if value is not None
+        }
+        return int(as_json["step"]), int(as_json["generation"]), values
+    except UNREADABLE:
+        return None
+
+
+def _directories_of(journal: str) -> list[str]:
+    """Return the run directories of all agents of the same job in this log directory.
+
+    They have the same job id, and were written to after this job began.
+    """
+    own = os.path.dirname(os.path.abspath(journal))
+    parent, name = os.path.split(own)
+    job_id = _job_of(name)
+    if not job_id:
+        return [own]
+    began_s = _began_s(journal)
+    found = []
+    for other in sorted(_listed(parent)):
+        path = os.path.join(parent, other)
+        if _job_of(other) == job_id and _touched_s(path) >= began_s:
+            found.append(path)
+    return found
+
+
+def _job_of(name: str) -> str:
+    """Return the job id. The name of a run directory is the id, "_" and eight random characters."""
+    return name[:-9] if name[-9:-8] == "_" else ""
+
+
+def _touched_s(directory: str) -> float:
+    """Return the time of the last change of the journal or of a logged value, since the epoch.
+
+    An agent that does not lead writes only the header of its journal.
+    """
+    logged = os.path.join(directory, DIRECTORY)
+    paths = [os.path.join(directory, FILE_NAME)]
+    paths += [os.path.join(logged, name) for name in _listed(logged)]
+    return max((os.stat(path).st_mtime for path in paths if os.path.isfile(path)), default=0.0)
+
+
+def _began_s(journal: str) -> float:
+    try:
+        with open(journal, "rb") as file:
+            return float(json.loads(file.readline(MAX_LINE_BYTES))["start_unix_s"])
+    except (OSError, *UNREADABLE):
+        return 0.0
+
+
+def _listed(directory: str) -> list[str]:
+    try:
+        return os.listdir(directory)
+    except OSError:
+        return []

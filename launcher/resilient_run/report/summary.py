@@ -1,0 +1,658 @@
+"""Computes numbers from the records of a journal: steps, recoveries with their phases, time lost.
+
+A *recovery* begins with the first fault of a generation, and ends with the next committed step. If
+another fault occurs before this step, it belongs to the same recovery. There are no gaps between
+the phases of a recovery, so their sum is its duration:
+
+    detect        from the beginning of the fault to its first sign (unknown for an external fault)
+    stop          until every rank has left the generation or is dead (COLLECTING)
+    replace       until the new workers are ready, and the next plan is published
+    communicate   until the last rank has its process groups
+    set-up        until the train function has come to `job.protect` on the last rank
+    restore       until the last rank has the state of the resume point
+    first step    until the first step is committed
+
+If another fault ends an attempt, *stop* lasts until the COLLECTING of the last attempt.
+
+A *scale-up* is a change of the ranks without a fault: the ranks leave their generation because
+other nodes have joined, or because a health check has excluded a slot. It has the same phases,
+except *detect*. If a fault occurs before the first step, it counts as a recovery.
+
+The *time lost* to a recovery or a scale-up is the sum of its phases. If training continues from an
+older step, the usual time of the repeated steps is added. The interrupted part of a step is not
+counted if the beginning of the fault is unknown.
+
+The *effective training time ratio* is (training time - time lost) / training time. The training
+time begins with the first call of the train function. The time before it is the start-up time.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+from dataclasses import astuple, dataclass, field, replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import (
+    NEEDS_RANK,
+    Fault,
+    FaultKind,
+    NodeStanding,
+    Outcome,
+    Phase,
+    Plan,
+    Slot,
+    Worker,
+)
+from resilient_run.decisions.faults.policy import root_cause
+from resilient_run.decisions.job.failover import FailoverInputs
+from resilient_run.decisions.members.placement import in_words, is_chosen
+from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, TookOver
+
+
+@dataclass(frozen=True)
+class Phases:
+    """The duration of each phase of a recovery. None: unknown, or the phase was not reached."""
+
+    detect_s: float | None = None
+    stop_s: float | None = None
+    replace_s: float | None = None
+    communicate_s: float | None = None
+    set_up_s: float | None = None
+    restore_s: float | None = None
+    first_step_s: float | None = None
+
+    def items(self) -> list[tuple[str, float | None]]:
+        """Return (name, seconds) of each phase, in order."""
+        names = "detect", "stop", "replace", "communicate", "set-up", "restore", "first step"
+        return list(zip(names, astuple(self), strict=True))
+
+
+@dataclass(frozen=True)
+class Standstill:
+    """The time from the end of a generation to the next committed step: a scale-up or a recovery.
+
+    Attributes:
+        generation: the generation that ended.
+        step: number of committed steps at its end, which is the index of the step in progress.
+        old_world_size, world_size: number of ranks before and after. None: no generation followed.
+        began_s: the time at which the generation ended, or at which its fault began if it is known.
+        ended_s: the time of the next committed step. None: there was none.
+    """
+
+    generation: int
+    step: int
+    old_world_size: int
+    world_size: int | None
+    began_s: float
+    ended_s: float | None
+    phases: Phases
+
+    @property
+    def total_s(self) -> float | None:
+        return _span(self.began_s, self.ended_s)
+
+
+@dataclass(frozen=True)
+class Recovery(Standstill):
+    """The time from a fault to the next committed step.
+
+    Attributes:
+        causes: the root cause of each attempt. There are several if another fault occurred before
+            the next step.
+        collateral: faults that followed from the root causes.
+        resume_step: the step from which training continued. None: it did not continue.
+        restart: an unmodified script was started again.
+    """
+
+    causes: tuple[Fault, ...]
+    collateral: tuple[Fault, ...]
+    resume_step: int | None
+    restart: bool
+
+    @property
+    def num_redone(self) -> int:
+        """The number of committed steps that were repeated."""
+        return 0 if self.resume_step is None else max(0, self.step - self.resume_step)
+
+
+@dataclass(frozen=True)
+class MeshUse:
+    """The mesh of a generation, and the time of its steps.
+
+    Attributes:
+        mesh: its sizes (pp, dp, tp).
+        num_steps: number of steps that are known to be committed after the first one.
+        seconds: duration of these steps, with the work between them, such as an evaluation.
+    """
+
+    generation: int
+    mesh: tuple[int, int, int]
+    num_idle: int = 0
+    num_steps: int = 0
+    seconds: float = 0.0
+
+    @property
+    def text(self) -> str:
+        return in_words(self.mesh, self.num_idle)
+
+
+@dataclass(frozen=True)
+class Generation:
+    """A generation that the ranks have entered. began_s: on the monotonic clock of the agent."""
+
+    number: int
+    world_size: int
+    began_s: float
+    num_nodes: int
+
+
+@dataclass(frozen=True)
+class Summary:
+    """The numbers of a job.
+
+    Attributes:
+        outcome: None: the job runs, or its agent was killed.
+        root_cause, collateral: the faults that have ended the job, if it has failed.
+        meshes: of the generations that have a mesh, in their order.
+        health: the findings of the health checks and the excluded nodes, without repetitions.
+        num_steps: newest committed step in the journal. A running job is usually further. For an
+            unmodified script, the optimizer steps of its last attempt, which are known at its end.
+        resumed_step: the step with which training_s begins, such as that of a checkpoint.
+        bucket_step: the newest step in the object storage, if this node has seen one there.
+        startup_s: time from the start of the agent to the first call of the train function.
+        training_s: time from this call to the end of training, or until now.
+        lost_s: the part of training_s that recoveries and scale-ups have taken.
+        usual_step_s: duration of a usual step. None: the agent has not measured it yet.
+        began_s: the start of the agent, on its monotonic clock.
+        elapsed_s: time from the start of the agent to the end of training, or to the newest record.
+    """
+
+    journal: Journal
+    phase: str = ""
+    outcome: Outcome | None = None
+    reason: str = ""
+    root_cause: Fault | None = None
+    collateral: tuple[Fault, ...] = ()
+    recoveries: tuple[Recovery, ...] = ()
+    scale_ups: tuple[Standstill, ...] = ()
+    num_steps: int = 0
+    resumed_step: int = 0
+    num_generations: int = 0
+    world_size: int = 0
+    meshes: tuple[MeshUse, ...] = ()
+    num_spare_deaths: int = 0
+    num_excluded: int = 0
+    drained_by: int | None = None
+    persisted_step: int | None = None
+    bucket_step: int | None = None
+    health: tuple[str, ...] = ()
+    startup_s: float | None = None
+    training_s: float | None = None
+    lost_s: float = 0.0
+    usual_step_s: float | None = None
+    generations: tuple[Generation, ...] = ()
+    began_s: float = 0.0
+    elapsed_s: float = 0.0
+
+    @property
+    def lost_by_phase(self) -> dict[str, float]:
+        """Divide `lost_s` among the phases of the recoveries and scale-ups that have ended.
+
+        "other" is the time that the journal does not divide into phases, such as the restart of an
+        unmodified script. "not ended" belongs to a recovery or scale-up without an end.
+        """
+        lost = {**{name: 0.0 for name, _ in Phases().items()}, "other": 0.0}
+        for stop in (*self.recoveries, *self.scale_ups):
+            if stop.total_s is not None:
+                known = [(name, span_s) for name, span_s in stop.phases.items() if span_s]
+                for name, span_s in known:
+                    lost[name] += span_s
+                lost["other"] += max(0.0, stop.total_s - sum(span_s for _, span_s in known))
+        num_redone = sum(recovery.num_redone for recovery in self.recoveries)
+        lost["repeated steps"] = num_redone * (self.usual_step_s or 0.0)
+        lost["not ended"] = max(0.0, self.lost_s - sum(lost.values()))
+        return lost
+
+    @property
+    def effective_ratio(self) -> float | None:
+        """See the module's docstring; None before training began."""
+        if not self.training_s:
+            return None
+        return max(0.0, (self.training_s - self.lost_s) / self.training_s)
+
+
+@dataclass
+class _RecoveryFaults:
+    """The faults between two plans, and the root cause that the coordinator has named."""
+
+    faults: list[Fault] = field(default_factory=list)
+    cause: Fault | None = None
+
+
+@dataclass
+class _Open:
+    """A recovery or scale-up that has not ended. The times are None until the phase is reached."""
+
+    first_seen_s: float
+    step: int
+    generation: int
+    old_world_size: int
+    first_step: tuple[float, int] | None
+    attempts: list[_RecoveryFaults]
+    collecting_s: float | None = None
+    started_s: float | None = None
+    joined_s: float | None = None
+    set_up_s: float | None = None  # a duration, which rank 0 has measured
+    restored_s: float | None = None
+    next_generation: int | None = None
+    resume_step: int | None = None
+    world_size: int | None = None
+
+    @property
+    def has_faults(self) -> bool:
+        return any(attempt.faults for attempt in self.attempts)
+
+
+class Summarizer:
+    """Reads the records one after another, and keeps the numbers so far."""
+
+    def __init__(self) -> None:
+        self.last_s = 0.0  # the time of the newest record
+        self.phase = ""
+        self.plan: Plan | None = None
+        self.killed: set[Worker] = set()
+        self.managed = False
+        self.generation = -1
+        self.world_size = 0
+        self.generations: dict[int, Generation] = {}
+        self.meshes: dict[int, MeshUse] = {}
+        self.first_step: tuple[float, int] | None = None  # of this generation: when, and which
+        self.entered_s: float | None = None
+        self.resumed_step = 0
+        self.ended_s: float | None = None
+        self.open: _Open | None = None
+        self.recoveries: list[Recovery] = []
+        self.scale_ups: list[Standstill] = []
+        self.num_steps = 0
+        self.usual_step_s: float | None = None
+        self.num_spare_deaths = 0
+        self.excluded: set[Slot] = set()
+        self.drained_by: int | None = None
+        self.persisted_step: int | None = None
+        self.doubted_step = 0  # see `Durable`
+        self.bucket_step: int | None = None
+        self.health: dict[str, None] = {}  # in order, each once
+        self.outcome: Outcome | None = None
+        self.reason = ""
+        self.finish_cause: Fault | None = None
+        self.has_given_up = False  # the agent has ended the job, and no rank is the cause
+
+    def read(self, record: Record) -> None:
+        """Take in the next record."""
+        now_s = record.now_s
+        event = record.event.event if isinstance(record.event, ev.Alike) else record.event
+        was_running = self.phase == Phase.RUNNING.value
+        if record.phase is not None:
+            self.last_s, self.phase = now_s, record.phase.value
+        if self.ended_s is None:
+            self._add_faults(record)
+        has_left = was_running and self.phase != Phase.RUNNING.value
+        if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
+            self._begin(now_s).step = event.step  # a pause needs no abort if all ranks have left
+        self._note(event, record)
+        self._count_steps(event, now_s)
+        for effect in record.effects:
+            self._apply(effect, record)
+        self._advance(event, record)
+        is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
+        if is_left and self.open is None and self.ended_s is None:
+            self._begin(now_s)  # for others, that stand by
+
+    # ------------------------------------------------------------ faults
+
+    def _add_faults(self, record: Record) -> None:
+        """Add the faults of a decision to the recovery, which begins with the first one."""
+        for fault in filter(self._is_shown, record.faults):
+            recovery = self.open or self._begin(record.now_s)
+            if not recovery.has_faults:
+                # If a signal has ended the generation, its step was not known at that time.
+                recovery.step = max(recovery.step, fault.step)
+            recovery.attempts[-1].faults.append(fault)
+        if record.cause is not None and self.open is not None:
+            self.open.attempts[-1].cause = record.cause
+
+    def _is_shown(self, fault: Fault) -> bool:
+        """Return whether a fault has hit a rank, and no order of the leader has caused it."""
+        if fault.kind is FaultKind.COLLECTIVE and self.open is not None:
+            return self.open.has_faults  # otherwise a scale-up has interrupted the collective
+        is_ordered = fault.kind is FaultKind.DIED and fault.worker in self.killed
+        return fault.rank is not None and not is_ordered
+
+    def _begin(self, now_s: float) -> _Open:
+        known = self.num_steps, self.generation, self.world_size, self.first_step
+        self.open = _Open(now_s, *known, [_RecoveryFaults()])
+        return self.open
+
+    # ------------------------------------------------------------ progress
+
+    def _note(self, event: ev.Message, record: Record) -> None:
+        """Note what an event says about the job, apart from its steps."""
+        match event:
+            case TookOver():
+                self._take_over(event.inputs, record.now_s)
+            case InBucket():
+                self.bucket_step = event.step
+            # The agent first records the end of its workers, so the coordinator may have ended the
+            # job already. But these deaths are only the result of the reason in this record.
+            case GaveUp() if self.outcome in (None, Outcome.UNRECOVERABLE):
+                self._end(record.now_s)
+                self.outcome, self.reason = event.outcome, record.reason
+                self.has_given_up = True
+            case ev.WorkerReady():
+                self.managed = True
+            case ev.WorkerExited() if self.plan is not None and self.ended_s is None:
+                is_expected = event.worker in self.killed or event.status == NEEDS_RANK
+                self.num_spare_deaths += self.plan.rank_of(event.worker) is None and not is_expected
+            case ev.PaceMeasured():
+                self.usual_step_s = event.usual_step_s
+            case ev.DrainRequested():
+                self.drained_by = event.signum
+            case ev.WorkerSlow():
+                self.health[event.note] = None
+            case ev.HealthNoted():
+                what = "warning for" if event.verdict == "warn" else "no rank may run on"
+                slot = "" if event.slot is None else f", local rank {event.slot}"
+                found = event.text.removeprefix(f"{event.name}: ")
+                self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
+
+    def _take_over(self, inputs: FailoverInputs, now_s: float) -> None:
+        """Begin with the state of a new leader. The journal of another node has what was before."""
+        if inputs.published is not None:
+            self._enter(inputs.published.plan, now_s)
+        for joined in inputs.inventories:
+            self.managed |= joined.managed
+            self.num_steps = max([self.num_steps, *(report.step for report in joined.workers)])
+
+    def _count_steps(self, event: ev.Message, now_s: float) -> None:
+        """Note the newest committed step and the newest step on disk."""
+        on_disk = getattr(event, "persisted_step", None)
+        if isinstance(event, ev.Persisted):
+            on_disk = event.step
+        elif not isinstance(event, InBucket):
+            self.num_steps = max(self.num_steps, getattr(event, "step", 0))
+        if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
+            self.persisted_step = None
+            self.doubted_step = max(self.doubted_step, event.error.checkpoint.step)
+        is_doubted = not isinstance(event, ev.Persisted) and 0 < (on_disk or 0) <= self.doubted_step
+        if on_disk is not None and not is_doubted:
+            self.persisted_step = max(on_disk, self.persisted_step or 0)
+        if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
+            self.first_step = self.first_step or (now_s, event.step)
+        if isinstance(event, ev.WorkerExited) and not self.managed:
+            self.num_steps = max(self.num_steps, event.optimizer_steps or 0)
+
+    def _apply(self, effect: ev.Effect, record: Record) -> None:
+        match effect:
+            case ev.PublishPlan():
+                self._enter(effect.plan, record.now_s)
+            case ev.AnnouncePlan() if self.entered_s is None:
+                self._launch(effect.plan, record.now_s)
+            case ev.KillWorker() | ev.TerminateWorker():
+                self.killed.add(effect.worker)
+            case ev.ExcludeSlot():
+                self.excluded.add(effect.slot)
+                if not isinstance(record.event, ev.HealthCheckFailed):  # this has its own line
+                    self.health[effect.text] = None
+            case ev.JudgeNode() if effect.standing is not NodeStanding.SUSPECT:
+                self.health.pop(effect.text, None)  # the newest verdict comes last
+                self.health[effect.text] = None
+            case ev.Close() | ev.Stop():
+                self._end(record.now_s)
+            case ev.Finish():
+                self._end(record.now_s)
+                self.outcome, self.finish_cause = effect.outcome, effect.root_cause
+                self.reason = effect.reason or record.reason
+
+    def _enter(self, plan: Plan, now_s: float) -> None:
+        self._note_generation(plan, now_s)
+        if plan.mesh and is_chosen(plan):
+            self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
+        self.first_step = None
+        if self.entered_s is None:
+            self.entered_s, self.resumed_step = now_s, plan.resume_point.step
+        if self.open is not None:
+            if self.open.collecting_s is None or self.open.started_s is not None:
+                self.open.collecting_s = now_s  # the plan was made in the same decision
+            self.open.started_s = now_s
+            self.open.joined_s = self.open.set_up_s = self.open.restored_s = None
+            self.open.next_generation = self.generation
+            self.open.resume_step = plan.resume_point.step
+            # The steps of a lost node are unknown. The other nodes had the same number of steps.
+            self.open.step = max(self.open.step, plan.resume_point.step)
+            self.open.world_size = self.world_size
+            self.open.attempts.append(_RecoveryFaults())
+
+    def _launch(self, plan: Plan, now_s: float) -> None:
+        """Note the start of the workers before any train function was called."""
+        if plan.generation > self.generation:
+            if self.open is not None:
+                self.open.started_s = now_s
+                self.open.world_size = plan.world_size
+                self._close(now_s, restart=True)
+            self.num_steps = 0
+        self._note_generation(plan, now_s)
+
+    def _note_generation(self, plan: Plan, now_s: float) -> None:
+        self.plan, self.generation, self.world_size = plan, plan.generation, plan.world_size
+        entered = Generation(self.generation, self.world_size, now_s, plan.num_nodes)
+        self.generations.setdefault(self.generation, entered)
+
+    def _advance(self, event: ev.Message, record: Record) -> None:
+        """Note the next phase of the recovery, or its end."""
+        recovery = self.open
+        if recovery is None:
+            return
+        if record.phase is Phase.COLLECTING and (
+            recovery.collecting_s is None or recovery.started_s is not None
+        ):
+            recovery.collecting_s, recovery.started_s = record.now_s, None
+        if getattr(event, "generation", None) != recovery.next_generation:
+            return
+        if isinstance(event, ev.WorkerJoined):
+            recovery.joined_s = record.now_s
+        elif isinstance(event, ev.WorkerRestored):
+            recovery.restored_s = record.now_s
+            if event.set_up_s is not None:
+                recovery.set_up_s = event.set_up_s
+        elif isinstance(event, ev.WorkerStepped) or (
+            isinstance(event, ev.WorkerFinished) and recovery.restored_s is not None
+        ):
+            if recovery.attempts[-1].faults:
+                return  # another fault has occurred before this step was reported
+            self._close(record.now_s)
+
+    def _end(self, now_s: float) -> None:
+        if self.ended_s is None:
+            self.ended_s = now_s
+            if self.open is not None:
+                self._close(None)
+            else:
+                self._use(self.generation, self.first_step, now_s, self.num_steps)
+
+    def _use(
+        self, generation: int, first: tuple[float, int] | None, left_s: float, step: int
+    ) -> None:
+        """Note how many steps a mesh has made, and their duration, when its generation ends."""
+        if first is not None and generation in self.meshes:
+            self.meshes[generation] = replace(
+                self.meshes[generation], num_steps=step - first[1], seconds=left_s - first[0]
+            )
+
+    def _close(self, ended_s: float | None, restart: bool = False) -> None:
+        assert self.open is not None
+        began_s = self.open.first_seen_s
+        if self.open.has_faults:
+            faults = self.open.attempts[0].faults
+            if self.open.world_size is None and faults and faults[0].kind is FaultKind.NODE_LOST:
+                self.open.step = max(self.open.step, self.num_steps)  # as in `_enter`
+            self.recoveries.append(_recovery(self.open, ended_s, restart))
+            began_s = self.recoveries[-1].began_s
+        elif self.open.world_size is not None:  # else the job was over
+            self.scale_ups.append(_standstill(self.open, None, ended_s))
+        self._use(self.open.generation, self.open.first_step, began_s, self.open.step)
+        self.open = None
+
+    # ------------------------------------------------------------ the numbers
+
+    def summary(self, journal: Journal, now_s: float | None = None) -> Summary:
+        """Return what is known so far. More records may be read afterwards.
+
+        A recovery that has not ended comes last, without an end.
+
+        Args:
+            journal: for its header. Its records are not used.
+            now_s: the time until which a running job is counted. Default: its newest record.
+        """
+        reader = copy.copy(self)
+        reader.recoveries, reader.scale_ups = list(self.recoveries), list(self.scale_ups)
+        reader.meshes = dict(self.meshes)
+        if reader.open is not None:
+            reader._close(None)
+        recoveries = list(reader.recoveries)
+        training_s = startup_s = None
+        began_s, ended_s = journal.header.now_s, reader.ended_s
+        if ended_s is None:
+            ended_s = max(began_s, reader.last_s, now_s or 0.0)
+        if reader.entered_s is not None:
+            startup_s = reader.entered_s - began_s
+            training_s = ended_s - reader.entered_s
+        lost_s = 0.0
+        for stop in (*recoveries, *reader.scale_ups):
+            until_s = stop.ended_s if stop.ended_s is not None else ended_s
+            lost_s += until_s - stop.began_s
+        num_redone = sum(recovery.num_redone for recovery in recoveries)
+        lost_s += num_redone * (reader.usual_step_s or 0.0)
+        cause, collateral = _end_cause(reader, recoveries)
+        return Summary(
+            journal=journal,
+            phase=reader.phase,
+            outcome=reader.outcome,
+            reason=reader.reason,
+            root_cause=cause,
+            collateral=collateral,
+            recoveries=tuple(recoveries),
+            scale_ups=tuple(reader.scale_ups),
+            num_steps=reader.num_steps,
+            resumed_step=reader.resumed_step,
+            num_generations=len(reader.generations),
+            world_size=reader.world_size,
+            meshes=tuple(use for _, use in sorted(reader.meshes.items())),
+            num_spare_deaths=reader.num_spare_deaths,
+            num_excluded=len(reader.excluded),
+            drained_by=reader.drained_by,
+            persisted_step=reader.persisted_step,
+            bucket_step=reader.bucket_step,
+            health=tuple(reader.health),
+            startup_s=startup_s,
+            training_s=training_s,
+            lost_s=lost_s,
+            usual_step_s=reader.usual_step_s,
+            generations=tuple(reader.generations.values()),
+            began_s=began_s,
+            elapsed_s=ended_s - began_s,
+        )
+
+
+def summarize(journal: Journal, now_s: float | None = None) -> Summary:
+    """Return the whole journal in numbers. now_s: see `Summarizer.summary`."""
+    reader = Summarizer()
+    for record in journal.records:
+        reader.read(record)
+    return reader.summary(journal, now_s)
+
+
+def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
+    """Return the numbers of a recovery."""
+    causes, collateral = [], []
+    for attempt in opened.attempts:
+        if not attempt.faults:
+            continue
+        # The coordinator names no cause before every rank has reported. It may never get so far.
+        cause = attempt.cause or root_cause(attempt.faults)
+        assert cause is not None
+        causes.append(cause)
+        collateral += [fault for fault in attempt.faults if not _is_part_of(fault, cause)]
+    return Recovery(
+        **vars(_standstill(opened, causes[0].began_s, ended_s)),
+        causes=tuple(causes),
+        collateral=tuple(collateral),
+        resume_step=opened.resume_step,
+        restart=restart,
+    )
+
+
+def _is_part_of(fault: Fault, cause: Fault) -> bool:
+    """Return whether the text of the root cause includes this fault.
+
+    The sentence about a hang names the ranks that have waited. And a rank that hangs gets a second
+    fault when it is killed.
+    """
+    if fault.kind is cause.kind is FaultKind.HUNG:
+        return bool(cause.hang) or fault.worker == cause.worker
+    return (fault.kind, fault.worker, fault.seen_s) == (cause.kind, cause.worker, cause.seen_s)
+
+
+def _standstill(opened: _Open, fault_s: float | None, ended_s: float | None) -> Standstill:
+    """Return the times of a recovery or scale-up. fault_s: when its fault began, if it is known."""
+    began_s = opened.first_seen_s if fault_s is None else min(fault_s, opened.first_seen_s)
+    detect_s = None if fault_s is None else opened.first_seen_s - began_s
+    return Standstill(
+        generation=opened.generation,
+        step=opened.step,
+        old_world_size=opened.old_world_size,
+        world_size=opened.world_size,
+        began_s=began_s,
+        ended_s=ended_s,
+        phases=Phases(detect_s, *_spans(opened, ended_s)),
+    )
+
+
+def _spans(opened: _Open, ended_s: float | None) -> list[float | None]:
+    """Return the durations of the phases after *detect*."""
+    marks = [
+        opened.first_seen_s,
+        opened.collecting_s,
+        opened.started_s,
+        opened.joined_s,
+        opened.restored_s,
+        ended_s,
+    ]
+    *before, restore_s, first_step_s = (_span(*pair) for pair in itertools.pairwise(marks))
+    if restore_s is None or opened.set_up_s is None:
+        return [*before, None, restore_s, first_step_s]
+    set_up_s = min(opened.set_up_s, restore_s)  # rank 0 may have begun before the last rank
+    return [*before, set_up_s, restore_s - set_up_s, first_step_s]
+
+
+def _span(start_s: float | None, end_s: float | None) -> float | None:
+    return None if start_s is None or end_s is None else end_s - start_s
+
+
+def _end_cause(
+    reader: Summarizer, recoveries: list[Recovery]
+) -> tuple[Fault | None, tuple[Fault, ...]]:
+    """Return the root cause and the collateral faults of the end of a job that has failed.
+
+    The root cause is the one that the coordinator has named. The other faults of the recovery that
+    did not end are collateral.
+    """
+    without_cause = (None, Outcome.DONE, Outcome.DRAINED, Outcome.NOT_SAVED)
+    if reader.has_given_up or reader.outcome in without_cause:
+        return None, ()
+    if not recoveries or recoveries[-1].ended_s is not None:
+        return reader.finish_cause, ()
+    failed = recoveries.pop()
+    cause = reader.finish_cause or failed.causes[-1]
+    others = (failed.causes[-1], *failed.collateral)
+    return cause, tuple(fault for fault in others if fault.worker != cause.worker)

@@ -1,0 +1,409 @@
+"""The report of a job as text, for `resilient-run` and `resilient report`.
+
+The report of a job that has failed ends with at most four lines. They say which rank failed, at
+which step, in which line of the user's code, why the job did not go on, and what to do.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import signal
+from collections.abc import Sequence
+
+from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
+from resilient.protocol.wire import checkpoint_name
+from resilient.stderr import printable
+from resilient_run.report.summary import MeshUse, Recovery, Standstill, Summary
+
+MAX_DETAIL_LINES = 100
+MAX_HEALTH_LINES = 20
+MAX_MESSAGE_CHARS = 400
+MIN_STEPS = 10
+"""The duration of a step on a mesh is shown only if the mesh has made so many steps."""
+
+_ENDS = {
+    Outcome.DONE: "done",
+    Outcome.DRAINED: "stopped as asked",
+    Outcome.NOT_SAVED: "FAILED: the newest step is not on disk",
+    Outcome.UNREADABLE: "FAILED: the checkpoint cannot be read",
+    Outcome.UNFIT: "not begun: the node should not train",
+    Outcome.MISCONFIGURED: "FAILED: the script must be changed",
+    Outcome.SIGNALLED: "ended by a signal",
+}
+_STATES = {"": "running", "forming": "running", "running": "running", "closed": "closing"}
+"""A running job, by its phase. An unmodified script stays in the phase "forming"."""
+_FAILED = (
+    Outcome.TRAIN_FUNCTION_FAILED,
+    Outcome.UNRECOVERABLE,
+    Outcome.NODE_LOST,
+    Outcome.SCRIPT_FAILED,
+)
+
+_LESS_MEMORY = "use smaller batches, or fewer processes in the data loader (num_workers)"
+_NO_GPU = "install a torch that supports the GPU, and run `resilient doctor`. On a CPU, use gloo"
+_REMEDIES = {
+    "ModuleNotFoundError": "install the module on every node, for the Python of resilient-run",
+    "FileNotFoundError": "check the path. A relative path begins at the directory in which "
+    "resilient-run was started",
+    "OSError: [Errno 28]": "free some space on this disk",
+    "MemoryError": _LESS_MEMORY,
+    "RuntimeError: [enforce fail at alloc_cpu": _LESS_MEMORY,
+    "torch.OutOfMemoryError": "use smaller batches",
+    "RuntimeError: DataLoader worker": "look whether the memory or /dev/shm was full. If so, use "
+    "fewer processes in the data loader (num_workers)",
+    "RuntimeError: Error(s) in loading state_dict": "load a checkpoint of this model, or build the "
+    "model of the checkpoint",
+    "RuntimeError: Distributed package doesn't have NCCL": _NO_GPU,
+    "AssertionError: Torch not compiled with CUDA": _NO_GPU,
+    "RuntimeError: No CUDA GPUs are available": _NO_GPU,
+    "SystemExit": "read what the script has written before it ended itself",
+}
+"""What to do about an exception, by the beginning of its class and message. This is only advice: no
+decision depends on a message."""
+
+
+def summary_text(summary: Summary, checkpoint_dir: str = "", *, with_traceback: bool = True) -> str:
+    """Return the report, as several lines without a newline at the end.
+
+    Args:
+        checkpoint_dir: the checkpoint directory of the job, if it is known.
+        with_traceback: False if the traceback that has ended the job is on the screen already.
+    """
+    # Some texts come from other nodes. With the indentation, none of them can look like a line of
+    # this report.
+    lines = _lines(summary, checkpoint_dir, with_traceback)
+    return printable("\n".join(line.replace("\n", "\n  ") for line in lines))
+
+
+def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[str]:
+    if summary.outcome in (Outcome.MISCONFIGURED, Outcome.UNREADABLE):
+        return [_head(summary)]  # it says what to change
+    has_failed = summary.outcome in _FAILED
+    lines = []
+    if not has_failed or summary.training_s is not None:
+        lines.append(_head(summary))
+    if summary.collateral and summary.training_s is not None:
+        lines.append(f"  other failures at the end: {_folded(summary.collateral)}")
+    for number, recovery in enumerate(summary.recoveries, start=1):
+        lines += _recovery_lines(number, recovery)
+    for number, scale_up in enumerate(summary.scale_ups, start=1):
+        lines += _scale_up_lines(number, scale_up)
+    lines += _mesh_lines(summary.meshes)
+    lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
+    lines += _tail(summary, checkpoint_dir)
+    if has_failed:
+        lines += _failure_lines(summary, with_traceback)
+    elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
+        lines.append("no step was saved, because the job has no --checkpoint-dir")
+    return lines
+
+
+def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
+    """Return the traceback or other evidence, and then the last lines of the report."""
+    cause = summary.root_cause
+    if cause is None:
+        return ["FAILED", f"  {summary.reason}"]
+    lines = []
+    if cause.error is None and not cause.hang:
+        lines += _evidence("the last messages", cause, cause.note.partition("\n")[2])
+    elif cause.error is not None and with_traceback:
+        lines += _evidence("the traceback", cause, cause.error.text)
+    when = ""
+    if summary.training_s is not None:
+        when = f" at step {cause.step}"
+    elif summary.num_steps:
+        when = f" after {_optimizer_steps(summary)}"
+    lines.append(f"FAILED{when}: {fault_text(cause, with_message=True)}")
+    lines += [f"  {place_text(cause)}", f"  {summary.reason}"]
+    remedy = _remedy(cause)
+    if summary.outcome is Outcome.NODE_LOST and cause.kind in (
+        FaultKind.RAISED,
+        FaultKind.DEVICE,
+        FaultKind.HUNG,
+    ):
+        remedy = "start the job on enough nodes, without those that it has excluded"
+    return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
+
+
+def _remedy(cause: Fault) -> str:
+    """Return what the user should do before the job is started again."""
+    if cause.kind is FaultKind.CORRUPTED:
+        return (
+            "test the devices with `dcgmi diag -r 3`, and check that they are of one "
+            "type, and that the script changes the parameters in the same way on all ranks"
+        )
+    if cause.error is not None:
+        message = error_message(cause.error)
+        known = (remedy for begin, remedy in _REMEDIES.items() if message.startswith(begin))
+        return next(known, "correct the script")
+    if cause.kind is FaultKind.HUNG:
+        return "correct the script. If the step only takes long, set a longer --hang-timeout"
+    if cause.kind is FaultKind.NODE_LOST:
+        return f"look whether node {cause.worker.node} is still there"
+    if cause.status == -signal.SIGKILL:
+        return f"look into the log of the kernel (dmesg). If memory has run out, {_LESS_MEMORY}"
+    return "read what the process has written before it ended, and its stacks if there are any"
+
+
+def _next_start(summary: Summary) -> str:
+    if summary.training_s is None or not summary.num_steps:
+        return ""
+    if summary.persisted_step is None:
+        return ". There is no checkpoint, so the next start begins at step 0"
+    return f". The next start continues from step {summary.persisted_step}"
+
+
+def fault_text(fault: Fault, *, with_message: bool = False) -> str:
+    """Return in one line which rank failed, and how.
+
+    with_message: name the message of an exception, and not the line that raised it.
+    """
+    if fault.error is not None and fault.error.mismatch is not None:
+        return str(fault.error.mismatch)
+    if fault.error is not None and fault.error.checkpoint is not None:
+        return fault.error.checkpoint.problem
+    who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"
+    error = "an error"
+    if fault.error is not None:
+        error = error_message(fault.error) if with_message else _error_text(fault.error)
+    if fault.kind is FaultKind.DIED:
+        return f"{who} {_status_text(fault.status) if fault.error is None else f'raised {error}'}"
+    if fault.kind is FaultKind.DEVICE:
+        what = "'s device failed" if _harm(fault) is Harm.HARDWARE else " lost its device"
+        return f"{who}{what}: {error}"
+    if fault.kind is FaultKind.RAISED and _harm(fault) is Harm.MEMORY:
+        return f"{who} is out of memory: {error}"
+    if fault.kind is FaultKind.RAISED:
+        return f"{who} raised {error}"
+    if fault.kind is FaultKind.COLLECTIVE:
+        return f"a collective of {who} failed: {error}"
+    if fault.hang:
+        return fault.hang
+    if fault.kind is FaultKind.HUNG:
+        # The beginning of the note is about this rank, and the rest about the other ranks.
+        note = fault.note.strip().partition("\n")[0].partition("; ")[0].rstrip(";")
+        return f"{who} hung" + (f" ({note.removeprefix(f'{who} is ')})" if note else "")
+    if fault.kind is FaultKind.SLOW:
+        return f"{who} was slow"
+    return f"the node of {who} was lost"
+
+
+def skipped_text(fault: Fault) -> str:
+    """Return what the job leaves out after a fault with `skips_code`."""
+    return f"rank {fault.rank} has skipped the rest of the code that failed"
+
+
+def place_text(fault: Fault) -> str:
+    """Return the node of a fault, and the line of the user's code or what else is known."""
+    if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
+        return "it is not known which rank was wrong"
+    place = f"on node {fault.worker.node}"
+    if fault.error is not None:
+        return f"{place}, at {fault.error.frame}" if fault.error.frame else place
+    known = "" if fault.hang else fault.note.partition("\n")[0]
+    return f"{place}: {known}" if known else place
+
+
+def error_message(error: ErrorInfo) -> str:
+    """Return the class and the message of an exception, in one line."""
+    name = _type_name(error)
+    lines = error.text.splitlines() or [name]
+    starts = [index for index, line in enumerate(lines) if line.startswith(name)]
+    message = " ".join(" ".join(lines[starts[-1] if starts else -1 :]).split())
+    return message if len(message) <= MAX_MESSAGE_CHARS else f"{message[:MAX_MESSAGE_CHARS]}..."
+
+
+def _optimizer_steps(summary: Summary) -> str:
+    """Return the steps of an unmodified script."""
+    return counted(summary.num_steps, "optimizer step")
+
+
+def _harm(fault: Fault) -> Harm:
+    return fault.error.harm if fault.error is not None else Harm.NONE
+
+
+def _head(summary: Summary) -> str:
+    reason = summary.reason
+    if summary.outcome is None:
+        state = _STATES.get(summary.phase, f"running ({summary.phase})")
+    else:
+        state = _ENDS.get(summary.outcome, "failed")
+    causes = (fault for recovery in summary.recoveries for fault in recovery.causes)
+    if summary.outcome is Outcome.DONE and any(fault.skips_code for fault in causes):
+        state += ", but code was skipped"
+    # If the job has another outcome, the signal was only for a node that has left it.
+    if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
+        state += f" ({_signal_name(summary.drained_by)})"
+        asked, _, rest = reason.partition("; ")
+        reason = rest if asked == stop_reason(summary.drained_by) else reason
+    parts = []
+    if summary.training_s is not None:
+        steps = counted(summary.num_steps, "step")
+        if 0 < summary.resumed_step <= summary.num_steps:
+            steps += f", the last {summary.num_steps - summary.resumed_step}"
+        parts.append(f"{steps} in {summary.training_s:.1f} s")
+        parts.append(f"start-up {summary.startup_s or 0.0:.1f} s")
+    elif summary.num_steps:
+        parts.append(_optimizer_steps(summary))
+    if summary.world_size:
+        parts.append(counted(summary.world_size, "rank"))
+    line = f"{state}: {', '.join(parts) or 'nothing has begun'}"
+    if reason and summary.outcome not in (None, Outcome.DONE, *_FAILED):
+        line += f"\n{reason}"
+    return line
+
+
+def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
+    first, *others = recovery.causes
+    word = "restart" if recovery.restart else "recovery"
+    where = "" if recovery.restart else f", at step {recovery.step}"  # a restart knows no step
+    lines = [f"{word} {number}: {fault_text(first)}{where}: {duration(recovery.total_s)}"]
+    lines += [f"  before the next step: {fault_text(fault)}" for fault in others]
+    if not recovery.restart:
+        lines.append(_phases_line(recovery.phases.items()))
+    notes = [skipped_text(fault) for fault in recovery.causes if fault.skips_code]
+    if recovery.num_redone:
+        steps = counted(recovery.num_redone, "step")
+        notes.append(f"{steps} repeated, from step {recovery.resume_step} on")
+    if recovery.world_size is not None and recovery.world_size < recovery.old_world_size:
+        ranks = counted(recovery.world_size, "rank")
+        notes.append(f"the job continued with {ranks}")
+    if recovery.collateral:
+        notes.append(f"also affected: {_folded(recovery.collateral)}")
+    if notes:
+        lines.append(f"  {'; '.join(notes)}")
+    return lines
+
+
+def _scale_up_lines(number: int, scale_up: Standstill) -> list[str]:
+    assert scale_up.world_size is not None
+    sizes = f"{scale_up.old_world_size} to {scale_up.world_size} ranks"
+    word = "scale-up" if scale_up.world_size > scale_up.old_world_size else "change"
+    return [
+        f"{word} {number}: from {sizes}, at step {scale_up.step}: {duration(scale_up.total_s)}",
+        _phases_line(scale_up.phases.items()[1:]),
+    ]
+
+
+def duration(span_s: float | None) -> str:
+    """Return a text like "650 ms" or "6.55 s". The function `seconds` in live.html is the same."""
+    if span_s is None:
+        return "not ended"
+    return f"{span_s * 1000:.0f} ms" if span_s < 0.9995 else f"{span_s:.2f} s"
+
+
+def _phases_line(phases: Sequence[tuple[str, float | None]]) -> str:
+    words = [
+        f"{name} {'unknown' if span_s is None else f'{span_s * 1000:.0f}'}"
+        for name, span_s in phases
+    ]
+    return f"  phases in ms: {', '.join(words)}"
+
+
+def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
+    """Return a line for each mesh. Generations in a row with the same mesh share a line."""
+    lines: list[str] = []
+    for text, run in itertools.groupby(meshes, key=lambda use: use.text):
+        uses = list(run)
+        num_steps, seconds = sum(use.num_steps for use in uses), sum(use.seconds for use in uses)
+        pace = ""
+        if num_steps >= MIN_STEPS:
+            pace = f"; {seconds / num_steps:.3g} s a step, over {num_steps} steps"
+        lines.append(f"mesh {len(lines) + 1}: {text}{pace}")
+    return lines
+
+
+def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
+    lines = []
+    if summary.persisted_step is not None:
+        path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
+        known = f"newest checkpoint: {path}"
+        lines.append(known if checkpoint_dir else f"newest step on disk: {summary.persisted_step}")
+    # Only the agent passes `checkpoint_dir`. It prints its report before the last upload ends, so
+    # this step would be out of date.
+    if summary.bucket_step is not None and not checkpoint_dir:
+        lines.append(f"newest step in the bucket: {summary.bucket_step}")
+    if summary.num_excluded:
+        lines.append(
+            f"{counted(summary.num_excluded, 'slot')} excluded: check the hardware with "
+            "`dcgmi diag -r 3`"
+        )
+    if summary.num_spare_deaths:
+        lines.append(f"spares that died: {summary.num_spare_deaths}")
+    if summary.journal.damaged_lines:
+        lines.append(f"damaged lines in the journal: {len(summary.journal.damaged_lines)}")
+    ratio = summary.effective_ratio
+    if ratio is not None:
+        is_repeated = any(recovery.num_redone for recovery in summary.recoveries)
+        lost = duration(summary.lost_s) + ", with the repeated steps" * is_repeated
+        lines.append(f"time lost {lost}; effective training time ratio {ratio:.3f}")
+    return lines
+
+
+def _evidence(title: str, cause: Fault, text: str) -> list[str]:
+    """Return the end of a text about the rank that failed, with a title."""
+    lines = text.rstrip().splitlines()
+    if len(lines) > MAX_DETAIL_LINES:
+        left_out = len(lines) - MAX_DETAIL_LINES
+        lines = [f"({left_out} lines before this)", *lines[-MAX_DETAIL_LINES:]]
+    return [f"{title} of rank {cause.rank}:", *(f"    {line}" for line in lines)] if lines else []
+
+
+def _folded(faults: Sequence[Fault]) -> str:
+    """Return the faults by kind, such as "ranks 0, 1, 3: waited"."""
+    kinds: dict[str, set[str]] = {}
+    erred = {fault.worker for fault in faults if fault.error is not None}
+    for fault in faults:
+        if fault.kind is FaultKind.HUNG and fault.worker in erred:
+            continue  # the error is named instead
+        if fault.kind is FaultKind.COLLECTIVE:
+            what = "interrupted in a collective"
+        elif fault.error is not None:
+            what = _type_name(fault.error)
+        elif fault.kind is FaultKind.HUNG:
+            what = "waited"
+        elif fault.kind is FaultKind.NODE_LOST:
+            what = "node lost"
+        else:
+            what = _status_text(fault.status)
+        kinds.setdefault(what, set()).add("?" if fault.rank is None else str(fault.rank))
+    phrases = []
+    for what, ranks in kinds.items():
+        names = ", ".join(sorted(ranks, key=lambda rank: (len(rank), rank)))
+        phrases.append(f"{_plural('rank', len(ranks))} {names}: {what}")
+    return "; ".join(phrases)
+
+
+def _status_text(status: int | None) -> str:
+    if status is None:
+        return "died"
+    if status < 0:
+        return f"died ({_signal_name(-status)})"
+    if status == 0:
+        return "exited with 0 before the end"
+    return f"exited with {status}"
+
+
+def _signal_name(signum: int) -> str:
+    try:
+        return signal.Signals(signum).name
+    except ValueError:
+        return f"signal {signum}"
+
+
+def _error_text(error: ErrorInfo) -> str:
+    return _type_name(error) + (f" at {error.frame}" if error.frame else "")
+
+
+def _type_name(error: ErrorInfo) -> str:
+    return error.type_name.removeprefix("builtins.").removeprefix("__main__.")
+
+
+def counted(count: int, word: str) -> str:
+    """Return a text like "1 step" or "2 steps"."""
+    return f"{count} {_plural(word, count)}"
+
+
+def _plural(word: str, number: int) -> str:
+    return word if number == 1 else f"{word}s"

@@ -1,0 +1,161 @@
+"""Names the variables that a training loop carries from step to step without protection.
+
+Such variables begin again after a fault. The check only reads. It may miss a variable, for example
+one that only a helper function changes. No promise of the runtime depends on it.
+
+It looks at each loop of the script that is running. A variable is carried if the loop may read it
+before it sets it, which compilers call *live*, and if the loop changes it. The source shows
+assignments and usual calls such as `append`. The marks of two steps show other changes in place.
+
+A line must be worth reading. So a variable is not named if it only goes into a log, or if its first
+value comes from a clock or from the position of the job.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+import linecache
+import re
+import traceback
+from collections import deque
+from collections.abc import Iterable
+from types import FrameType, GeneratorType, SimpleNamespace
+from typing import Any
+
+from numpy import ndarray
+from torch import Tensor, nn
+
+from resilient.checks.loop_source import (
+    LiveVariables,
+    Loop,
+    Names,
+    is_written,
+    loops_around,
+    may_be_lost,
+    only_logged,
+    restarting,
+    stored,
+)
+from resilient.imports import is_script_module
+from resilient.protocol.check_records import LOST_TENSORS
+from resilient.state.objects.marks import has_tensors, ids_in, mark_of, module_parts
+from resilient.state.objects.plain import State
+from resilient.state.objects.values import is_generator
+from resilient.torch_private.tensors import version_of
+
+_DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace)
+_OF_LOADERS = ("__iter__", "_batches", "_on_device")  # the generators of `JobLoader`
+
+_FOR_VALUES = "Keep it in a resilient.State, and pass that to job.protect()"
+_FOR_OBJECTS = "Pass it to job.protect()"
+_FOR_LATE_OBJECTS = "Create it before job.protect(), and pass it to this call"
+
+
+class CarriedVariables:
+    """Looks at the loops of the script between its first two steps."""
+
+    def __init__(self, protected: Iterable[Any]) -> None:
+        self._protected = list(protected)
+        self._parse = functools.cache(ast.parse)
+        self._ids: set[int] = set()  # of the protected objects and their parts
+        self._marks: dict[tuple[int, str], Any] = {}  # by the line of the loop, and the variable
+        self._steps: set[int] = set()  # at which `look` was called
+        self._has_loop = False  # a frame above the one that `look` is at has a loop
+        self._carried: dict[str, tuple[str, str]] = {}  # the place of its loop, and the remedy
+        self._names: dict[int, str] = {}  # of the objects that a loop changes in place, by id
+        self._with_tensors: set[str] = set()  # those that have more than a few numbers
+        self._counters: set[str] = set()  # messages about counts of the batches
+
+    def look(self, frame: FrameType, step: int) -> list[str] | None:
+        """Look at the loops that have led to this frame.
+
+        Returns:
+            The lines for the user. None: call again after the next step.
+        """
+        self._steps.add(step)
+        self._ids, self._has_loop = ids_in(self._protected), False
+        for its, _ in reversed(list(traceback.walk_stack(frame))):
+            if is_script_module(its.f_globals.get("__name__", "")):
+                self._look_at(its)
+        return None if len(self._steps) < 2 else self._lines()
+
+    def _look_at(self, frame: FrameType) -> None:
+        path, line = frame.f_code.co_filename, frame.f_lineno
+        try:
+            tree = self._parse("".join(linecache.getlines(path)))
+        except (SyntaxError, ValueError):  # the file has changed
+            return
+        function, loops = loops_around(tree, line)
+        if function is None or not loops:
+            return
+        local = frame.f_locals
+        values = {**frame.f_globals, **local}
+        if type(local) is dict:  # before Python 3.13, this copy would keep the batch alive
+            for name in stored(loops[0]):
+                local.pop(name, None)
+        live = LiveVariables()
+        live.before(function.body, frozenset())
+        # An object that an outer loop creates does not exist at `job.protect`.
+        made_late = stored(loops[0], *(function.body if self._has_loop else ()))
+        logged = only_logged(function)
+        for loop in loops:
+            place, assigned = f"{path}:{loop.lineno}", stored(loop)
+            names = sorted(live.in_loops.get(loop, frozenset()) - logged & values.keys())
+            for name in [name for name in names if id(values[name]) not in self._ids]:
+                if name not in assigned:
+                    self._note_if_changed(name, values[name], loop, place, made_late)
+                elif may_be_lost(function, name, loop, tree):
+                    self._carried.setdefault(name, (place, _FOR_VALUES))
+        self._has_loop = True
+        # If the innermost loop is asking for its next item, it is the loop over the batches.
+        is_asking = isinstance(loop, ast.For) and line <= (loop.iter.end_lineno or 0)
+        used = live.in_bodies.get(loop, frozenset()) - logged
+        if is_asking and (advice := restarting(loop, used)):
+            self._counters.add(f"{place}: {advice}")
+
+    def _note_if_changed(
+        self, name: str, value: Any, loop: Loop, place: str, made_late: Names
+    ) -> None:
+        """Note a live variable if the loop changes its object in place."""
+        if self._is_changed(name, value, loop):
+            # The outermost frame comes first, and has the name that the user knows.
+            own_name = type(value).__name__.lower() if name == "self" else name
+            shown = self._names.setdefault(id(value), own_name)
+            remedy = _FOR_LATE_OBJECTS if name in made_late else _FOR_OBJECTS
+            self._carried.setdefault(shown, (place, remedy))
+            if name != "self" and has_tensors(value, self._is_open):
+                self._with_tensors.add(shown)
+
+    def _is_changed(self, name: str, value: Any, loop: Loop) -> bool:
+        """Return whether the loop changes an unprotected object in place."""
+        kind = type(value)
+        if is_generator(value) or hasattr(kind, "metric_state"):  # the latter is of torchmetrics
+            return True
+        if hasattr(kind, "__next__"):
+            is_of_loader = kind is GeneratorType and value.gi_code.co_name in _OF_LOADERS
+            return not is_of_loader and bool(re.search(rf"next\({name}\b", ast.unparse(loop)))
+        if issubclass(kind, nn.Module):
+            own = [its for its in module_parts(value) if id(its) not in self._ids]
+            mark = [version_of(its) for its in own if isinstance(its, nn.Parameter)]
+        elif self._is_open(value) and (kind is State or is_written(name, loop)):
+            return True
+        else:
+            mark = mark_of(value, self._is_open)
+        return bool(self._marks.setdefault((loop.lineno, name), mark) != mark)
+
+    def _is_open(self, value: Any) -> bool:
+        """Return whether a value is unprotected, and is data or an object of the script."""
+        is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
+        return is_own and id(value) not in self._ids
+
+    def _lines(self) -> list[str]:
+        """Return one line for each finding."""
+        lines = []
+        for name, (place, remedy) in self._carried.items():
+            line = (
+                f"{place}: this loop carries {name} from step to step without protection, so a "
+                f"fault would reset it. {remedy}"
+            )
+            lines.append(f"{line}. {LOST_TENSORS}{name}" if name in self._with_tensors else line)
+        return [*lines, *sorted(self._counters)]

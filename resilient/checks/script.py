@@ -1,0 +1,153 @@
+"""Finds mistakes in a script in the first steps of a job, before a fault can do harm.
+
+The checks only read. A mistake that would certainly change the training ends the job. Variables
+that may or may not matter get one line each; see carried.py.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.swa_utils import AveragedModel
+
+from resilient.checks.carried import CarriedVariables
+from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
+from resilient.state.objects.marks import OPAQUE, items_of
+from resilient.state.objects.optimizers import keeper_of
+from resilient.state.objects.plain import Fields, Replicated, State
+from resilient.stderr import say
+from resilient.torch_private.tensors import scale_of
+
+if TYPE_CHECKING:
+    from resilient.loop.steps import Steps
+
+_WITHOUT_OPTIMIZERS = (
+    nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,
+)  # fmt: skip
+"""Types of protected objects that contain no optimizer. An object of another type may have one."""
+
+_TRAINED_ALONG = (LRScheduler, torch.amp.GradScaler, AveragedModel)
+"""Objects that change together with an optimizer, so they must be protected together with it."""
+
+
+class ScriptChecks:
+    """The checks of one call of the train function, from `job.protect` on.
+
+    Args:
+        objects: the protected objects by name.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        generation_context: GenerationContext,
+        steps: Steps,
+    ) -> None:
+        self._objects, self._steps = objects, steps
+        # These optimizers may step.
+        self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
+        self._has_checked_first_step = False
+        self._is_first_rank = generation_context.rank == generation_context.generation == 0
+        self._carried = CarriedVariables(objects.values()) if self._is_first_rank else None
+        self._hook = None
+        if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
+            self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
+        steps.between_steps.append(self._between_steps)
+        steps.after_batches.append(self._between_steps)
+
+    def close(self) -> None:
+        """Stop to watch the optimizers of the process."""
+        if self._hook is not None:
+            self._hook.remove()
+
+    def _between_steps(self) -> None:
+        if self._steps.step == 1 and not self._has_checked_first_step:
+            self._has_checked_first_step = True
+            self._check_forgotten()
+        if self._steps.step == 2 and self._is_first_rank:
+            self._check_read_ahead()
+        if self._carried is not None:
+            lines = self._carried.look(sys._getframe(), self._steps.step)
+            if lines is not None:
+                self._carried = None
+            for line in lines or ():
+                say(line)
+
+    def _check_read_ahead(self) -> None:
+        """Say so if only the first step has taken a batch without training on it.
+
+        The script may also have left this batch out, so the job continues.
+        """
+        if self._steps.with_untrained_batch == {0}:
+            self._steps.with_untrained_batch.clear()
+            say(
+                "the first step has taken more batches than it has trained on. If something reads "
+                "the loader ahead, such as a prefetcher, a fault skips these batches: write "
+                "job.loader(Prefetcher(DataLoader(...))) instead"
+            )
+
+    def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        """Check an optimizer that is about to step.
+
+        Raises:
+            ConfigError: the optimizer is not protected, but trains protected parameters.
+        """
+        if any(optimizer is known for known in self._known_optimizers):
+            return
+        modules = [value for value in self._objects.values() if isinstance(value, nn.Module)]
+        protected = {id(param) for module in modules for param in module.parameters()}
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        if any(id(param) in protected for param in params):
+            raise ConfigError(
+                f"{type(optimizer).__name__} trains protected parameters, but is not "
+                "protected itself. Pass it to job.protect(), too (optimizer=optimizer)"
+            )
+        self._known_optimizers.append(optimizer)
+
+    def _check_forgotten(self) -> None:
+        """Check that all schedulers, gradient scalers and averages of the training are protected.
+
+        Raises:
+            ConfigError: one of them is not protected. A fault would reset it to its initial state.
+        """
+        if forgotten := self._find_forgotten():
+            gc.collect()  # the script may have dropped this object
+            forgotten = self._find_forgotten()
+        if forgotten:
+            raise ConfigError(
+                f"a fault would reset the {forgotten[0]}, because it is not protected: pass it to "
+                "job.protect(), too"
+            )
+
+    def _find_forgotten(self) -> list[str]:
+        """Return the class names of the objects that should be protected, but are not."""
+        known = list(self._objects.values())
+        inside = known
+        for _ in range(3):  # the schedulers of Accelerate and SequentialLR contain other schedulers
+            inside = [part for it in inside if not isinstance(it, OPAQUE) for part in items_of(it)]
+            known += inside
+        protected = set(map(id, known))
+        optimizers = set(map(id, self._steps.optimizers))
+        found = []
+        for value in gc.get_objects():
+            kind = type(value)
+            if not issubclass(kind, _TRAINED_ALONG) or id(value) in protected:
+                continue
+            if isinstance(value, LRScheduler):
+                is_used = id(getattr(value, "optimizer", None)) in optimizers
+            elif isinstance(value, AveragedModel):
+                is_used = bool(value.n_averaged)
+            else:
+                is_used = scale_of(value) is not None
+            if is_used:
+                found.append(kind.__name__)
+        return found

@@ -1,1 +1,0 @@
-"""The meshes that a model allows, and the choice among them."""

@@ -1,0 +1,414 @@
+"""The data workers of a map-style data set: processes that load microbatches in advance.
+
+A data worker draws the same random numbers as under torchrun. It returns the states of its
+generators with each microbatch, and the rank keeps those of the last microbatch that it has used.
+So new data workers can continue from there after a fault. If the numbers must not depend on the
+rank, each request has a seed instead.
+
+The data workers are those of torch's `DataLoader`, with two differences:
+
+* A wait for data can be interrupted, see resilient/torch_private/data_loader.py.
+* If a data worker dies, all data workers are replaced, and the missing microbatches are requested
+  again. The others cannot continue, because the dead one may have held the lock of the pipe that
+  they share.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import itertools
+import logging
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from multiprocessing.pool import ExceptionWithTraceback  # type: ignore[attr-defined]
+from multiprocessing.reduction import ForkingPickler
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, get_worker_info
+
+from resilient.data.contents import checksum_of
+from resilient.errors import ConfigError
+from resilient.state.small.rng import Generators, RandomState, set_seed
+from resilient.stderr import say
+from resilient.torch_private.data_loader import (
+    CarefulLoader,
+    Check,
+    DataWorkerDied,
+    kill_data_workers,
+    seed_as_data_worker,
+    watching,
+)
+
+log = logging.getLogger("resilient")
+
+MAX_DEATHS = 3
+"""If data workers die this often while they load the same microbatch, this is an error."""
+
+_PR_SET_PDEATHSIG = 1
+_NUM_REPEATED = 8
+"""Number of samples that `_check_repeats` compares. With fewer samples, random values could be
+equal by chance."""
+
+
+class LoadRequest(NamedTuple):
+    """A request to load one microbatch.
+
+    Attributes:
+        number: its place among the requests of this rank in the pass.
+        seed: seed for the random numbers that are drawn while it is loaded. None: the generators
+            continue.
+        indices: indices of its samples in the data set, or the index of a ready batch.
+        is_checked: the data set must return the same samples twice, because of `exact=True`.
+        generators: the data worker returns to these states first; see `WorkerRandom.states`.
+    """
+
+    number: int
+    seed: int | None
+    indices: Any
+    is_checked: bool = False
+    generators: Generators | None = None
+
+
+class WorkerRandom(NamedTuple):
+    """The random state of all data workers, after some microbatch.
+
+    Attributes:
+        base_seed: the seed that torch draws for the data workers.
+        states: for each data worker, the generators from which it has drawn since its start. None:
+            they are not kept, because no fault repeats these microbatches.
+    """
+
+    base_seed: int
+    states: dict[int, Generators] | None
+
+    def after(self, worker: int, generators: Generators) -> WorkerRandom:
+        """Return the state after a microbatch that has left a data worker with these generators."""
+        if self.states is None or not any(generators):
+            return self
+        return self._replace(states=self.states | {worker: generators})
+
+
+_NOTHING = LoadRequest(-1, None, None)
+"""A request that only passes the turn to the next data worker."""
+
+Requests = Callable[[int], Iterator[LoadRequest]]
+"""A function that yields the requests of a pass, from the one with this number on."""
+
+
+class Loading:
+    """Loads microbatches from a data set.
+
+    The `DataLoader` of the data workers gets this object as its data set. The index is a
+    `LoadRequest`, and the item is the microbatch.
+
+    Attributes:
+        is_batched: False: each item of the data set is a ready batch.
+    """
+
+    def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
+        self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
+        self._is_join_checked = False
+        self._random: RandomState  # these two are set in a data worker
+        self._first: Generators
+
+    def begin(self) -> None:
+        """Note the generators with which this data worker begins."""
+        self._random = RandomState()
+        self._first = self._random.read()
+
+    def load(self, request: LoadRequest) -> Any:
+        """Return the microbatch of a request."""
+        if request.is_checked and request.seed is not None:
+            self._check_repeats(request.indices, request.seed)
+        return self.collate_fn(self._samples(request.indices))
+
+    def _samples(self, indices: Any) -> Any:
+        if not self.is_batched:
+            return self.dataset[indices]
+        if get_many := getattr(self.dataset, "__getitems__", None):
+            return get_many(indices)
+        return [self.dataset[index] for index in indices]
+
+    def _check_repeats(self, indices: Any, seed: int) -> None:
+        """Raise ConfigError if the data set returns other values for the same index and seed."""
+        checksums = set()
+        for _ in range(2):
+            few = indices[:_NUM_REPEATED] if self.is_batched else indices
+            checksums.add(checksum_of(self._samples(few)))
+            set_seed(seed)
+        if len(checksums) > 1:
+            raise ConfigError(
+                f"the data set {type(self.dataset).__name__} returns other values for the same "
+                "index, also after a fault: it probably has its own generator (numpy.random."
+                "default_rng, torch.Generator). Use the global generators, which are restored"
+            )
+
+    def check_joins(self, indices: list[Any]) -> None:
+        """Raise ConfigError if `collate_fn` was written for one sample, and ignores the others."""
+        if self._is_join_checked or len(indices) < 2:
+            return
+        self._is_join_checked, generators = True, RandomState()
+        before = generators.read()
+        checksums = []
+        for count in (1, 2):
+            checksums.append(checksum_of(self.collate_fn(self._samples(indices[:1] * count))))
+            generators.write(before)
+        if checksums[0] == checksums[1] != 0:
+            raise ConfigError(
+                "collate_fn uses only one sample, but a batch has more on fewer ranks: pass "
+                "whole_batches=True to job.loader(), and write `if loader.step_due:` before "
+                "optimizer.step()"
+            )
+
+    def __getitem__(self, request: LoadRequest) -> bytes:
+        """Load a microbatch. This runs in a data worker.
+
+        Returns:
+            The pickled tuple (number of the request, microbatch or exception, generators). The
+            tuple is pickled here and not in the thread of the queue, because this thread ignores
+            errors of pickle. The rank would then wait for ever. Tensors are still sent through
+            shared memory. The cause of an exception is its traceback as text.
+        """
+        if request.seed is not None:
+            set_seed(request.seed)
+        elif request.generators is not None:
+            self._random.write(self._first)
+            self._random.write(request.generators)
+        try:
+            data = None if request.number < 0 else self.load(request)
+            return bytes(ForkingPickler.dumps((request.number, data, self._drawn(request))))
+        except Exception as error:
+            raised = ExceptionWithTraceback(error, error.__traceback__)
+            try:  # keep the class of the error, so that the script can handle it
+                pickle.loads(pickle.dumps(raised))
+            except Exception:
+                raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
+            return pickle.dumps((request.number, raised, self._drawn(request)))
+
+    def _drawn(self, request: LoadRequest) -> Generators:
+        """Return the generators on which the next microbatch of this data worker depends."""
+        return self._random.read().without(self._first) if request.seed is None else Generators()
+
+
+# ---------------------------------------------------------------- data workers
+
+
+class _CannotStart(Exception):
+    """Data workers cannot start, because the machine has no shared memory, processes or file
+    descriptors left."""
+
+
+class Loader:
+    """The data workers of one data set, and the requests to them.
+
+    The requests are sent in advance, in the order in which the rank needs the microbatches. If the
+    rank needs another microbatch than the next one, for example in a new pass, the requests start
+    again with this microbatch.
+    """
+
+    def __init__(
+        self, loading: Loading, num_workers: int, options: dict[str, Any], check: Check
+    ) -> None:
+        """Create the object. The data workers start at the first request.
+
+        Args:
+            options: further arguments of the DataLoader that starts the data workers.
+            check: is called often during a wait, and can end it by raising an exception.
+        """
+        self.loading, self.num_workers, self.options = loading, num_workers, options
+        self._check = check
+        self._requests: Iterator[LoadRequest] = iter(())
+        self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
+        self._loader: Any = None  # starts the data workers
+        self._stream: Any = None  # the iterator of this loader
+        self._has_warned = False
+
+    def get(
+        self, request: LoadRequest, requests: Requests, random: WorkerRandom
+    ) -> tuple[Any, WorkerRandom]:
+        """Return a microbatch and the random state after it. Request the following ones in advance.
+
+        Args:
+            random: the state after the last microbatch.
+
+        Raises:
+            Exception: any error of the data set.
+            RuntimeError: data workers have died again and again while they loaded this microbatch.
+        """
+        worker = request.number % self.num_workers
+        for attempt in range(1, MAX_DEATHS + 1):
+            try:
+                if self._due != (requests, request.number):
+                    self._restart(request.number, requests, random)
+                answer, generators = self._next(request)
+                self._due = requests, request.number + 1
+                # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
+                if type(answer) in (OSError, RuntimeError):
+                    answer, _ = self._load_here(request, random, answer)
+                elif isinstance(answer, Exception):
+                    raise answer
+                return answer, random.after(worker, generators)
+            except _CannotStart as error:
+                self.close()
+                answer, generators = self._load_here(request, random, error)
+                return answer, random.after(worker, generators)
+            except DataWorkerDied as died:
+                if attempt == MAX_DEATHS:
+                    raise RuntimeError(
+                        f"data workers died {attempt} times while loading batch {request.number} "
+                        f"of the epoch; the last one: {died}. Try num_workers=0 to see what "
+                        "happens, and look for a lack of memory"
+                    ) from None
+                log.warning("%s; it is replaced, and its batches are loaded again", str(died))
+        raise AssertionError("unreachable")
+
+    def _load_here(
+        self, request: LoadRequest, random: WorkerRandom, why: Exception
+    ) -> tuple[Any, Generators]:
+        """Do the work of a data worker in this process, with the random numbers that it would draw.
+
+        This is necessary if /dev/shm is full, because the job must not end then. If the cause was
+        an error of the data set, the data set raises it again here. The data workers still load the
+        microbatches that follow.
+        """
+        generators, worker = RandomState(), request.number % self.num_workers
+        before = generators.read()
+        seed_as_data_worker(random.base_seed, worker)
+        first = generators.read()
+        if request.seed is not None or random.states is None:
+            set_seed(request.number if request.seed is None else request.seed)
+        else:
+            generators.write(random.states.get(worker, Generators()))
+        try:
+            microbatch = self.loading.load(request)
+            drawn = generators.read().without(first)._replace(device=b"")
+        finally:
+            generators.write(before)
+        if not self._has_warned:
+            self._has_warned = True
+            say(f"data workers cannot load the data ({why}): this rank loads it itself")
+        return microbatch, drawn
+
+    def close(self) -> None:
+        """Kill the data workers."""
+        stream, self._stream, self._loader = self._stream, None, None
+        self._due, self._requests = None, iter(())
+        kill_data_workers(stream)
+
+    def _restart(self, first: int, requests: Requests, random: WorkerRandom) -> None:
+        """Begin the requests with the one of this number. It goes to the same data worker as in a
+        pass from the beginning, because `worker_init_fn` may have made the data workers differ."""
+        if self._loader is not None and self._loader.base_seed != random.base_seed:
+            self.close()
+        passed, later = [_NOTHING] * (first % self.num_workers), requests(first)
+        # A data worker may have drawn for microbatches that the rank has not used.
+        rewound = [
+            its._replace(generators=states.get(its.number % self.num_workers, Generators()))
+            if (states := random.states) is not None
+            else its
+            for its in itertools.islice(later, self.num_workers)
+        ]
+        self._due, self._requests = None, itertools.chain(passed, rewound, later)
+        if self._stream is None:
+            self._start(random.base_seed)
+        else:
+            with self._waiting():
+                iter(self._loader)  # waits until the workers are done with the old requests
+        for request in passed:
+            self._next(request)
+
+    def _start(self, base_seed: int) -> None:
+        """Start the data workers.
+
+        Raises:
+            _CannotStart: the machine has no resources for them.
+        """
+        is_main = threading.current_thread() is threading.main_thread()
+        options = dict(self.options)
+        # The data workers ask the kernel to kill them when their parent ends. The kernel does so as
+        # soon as the thread ends that has created them, so this works only in the main thread. It
+        # does not work with a fork server, because then this server is the parent.
+        context = options.get("multiprocessing_context")
+        if context is None or isinstance(context, str):
+            context = multiprocessing.get_context(context)
+        is_child = context.get_start_method() != "forkserver"
+        parent_pid = os.getpid() if is_main and is_child else None
+        of_script = options.pop("worker_init_fn", None)
+        self._loader = CarefulLoader(
+            self.loading,  # type: ignore[arg-type]  # each item is a microbatch
+            batch_size=None,
+            sampler=self,
+            collate_fn=_identity,
+            persistent_workers=True,
+            generator=torch.Generator(),  # the loader of the job has drawn the seed already
+            num_workers=self.num_workers,
+            worker_init_fn=functools.partial(_init_data_worker, parent_pid, of_script),
+            **options,
+        )
+        self._loader.base_seed = base_seed
+        try:
+            self._stream = iter(self._loader)
+        except OSError as error:
+            raise _CannotStart(error.strerror or str(error)) from None
+
+    def __iter__(self) -> Iterator[LoadRequest]:
+        """Return the requests. This object is the sampler of the DataLoader."""
+        return self._requests
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Wait for the data workers in this block, and kill them if an exception ends it. Otherwise
+        their next answers could belong to old requests."""
+        try:
+            with watching(self._stream, self._check):
+                yield
+        except BaseException:
+            self.close()
+            raise
+
+    def _next(self, request: LoadRequest) -> tuple[Any, Generators]:
+        """Return the answer to the oldest request; see `Loading.__getitem__`."""
+        with self._waiting():
+            number, data, generators = ForkingPickler.loads(next(self._stream))
+        assert number == request.number
+        return data, generators
+
+
+def skip_first_draw(loader: DataLoader) -> None:
+    """Keep a loader with persistent data workers from drawing their seed from the global generator,
+    because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
+    if loader.persistent_workers and loader.generator is None:
+        loader.generator = torch.Generator()
+
+
+def _identity(microbatch: Any) -> Any:
+    return microbatch
+
+
+def _init_data_worker(
+    parent_pid: int | None, of_script: Callable[[int], object] | None, worker_id: int
+) -> None:
+    """Prepare a new data worker, so that it ends together with its rank, and the script finds its
+    own data set in `get_worker_info()`.
+
+    Args:
+        parent_pid: the pid of the rank. None: the kernel cannot kill this data worker.
+        of_script: the `worker_init_fn` of the script.
+    """
+    if parent_pid is not None:
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent_pid:
+            os._exit(1)
+    info: Any = get_worker_info()
+    loading: Loading = info.dataset
+    object.__setattr__(info, "dataset", loading.dataset)  # the object is frozen
+    if of_script is not None:
+        of_script(worker_id)
+    loading.begin()

@@ -1,1 +1,0 @@
-"""The channels between an agent and the workers of its node: messages and shared memory."""

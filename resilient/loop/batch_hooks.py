@@ -1,0 +1,217 @@
+"""The calls from a loader to the steps, for example when the script requests the next batch.
+
+Each loader has its own `BatchHooks`. If the script has passed the loader to `job.protect`, each
+request for a batch commits the last step. Otherwise the batches are for an evaluation, and commit
+nothing. `data.interfaces.Hooks` describes the calls.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+
+import torch
+
+from resilient.data.loader import JobLoader
+from resilient.data.splitting import is_stream
+from resilient.errors import ConfigError, Interrupted
+from resilient.gradients.batches import GlobalBatch
+from resilient.imports import is_script_module
+from resilient.loop.context import ProcessContext
+from resilient.loop.epochs import Epochs, is_left_by_script
+from resilient.loop.steps import StepPhase, Steps
+
+_NUM_WATCHED = 3
+"""A pass that gives batches in so many first steps is a part of the training."""
+
+
+class BatchHooks:
+    """Connects one loader with the steps.
+
+    Attributes:
+        name: the name of the loader in `job.protect`; "" if it is not protected.
+        number: its place among the loaders that were created before `job.protect`, or None.
+
+    Args:
+        at_first_request: is called when the script requests its first protected batch.
+        verify: compares the state of the ranks, if the user has asked for that.
+    """
+
+    loader: JobLoader
+
+    def __init__(
+        self,
+        steps: Steps,
+        epochs: Epochs,
+        context: ProcessContext,
+        at_first_request: Callable[[], None],
+        verify: Callable[[], None],
+    ) -> None:
+        self.name, self.trains = "", True
+        self._steps, self._epochs, self._page = steps, epochs, context.page
+        self._rank_state = context.protected.rank_state
+        self._at_first_request, self._verify = at_first_request, verify
+        self.number: int | None = None
+        self._was_read = False
+        self._place = ""  # the lines of the script that have begun the current pass
+        self._first_steps: set[int] = set()  # those in which this pass has given a batch
+
+    @property
+    def protected(self) -> bool:
+        return bool(self.name)
+
+    @property
+    def epoch(self) -> int:
+        return self._epochs.num_ended if self.protected else 0
+
+    @property
+    def random_state(self) -> bytes:
+        return self._rank_state.of_loaders.get(self.name, b"")
+
+    @random_state.setter
+    def random_state(self, data: bytes) -> None:
+        self._rank_state.of_loaders = self._rank_state.of_loaders | {self.name: data}
+
+    # ------------------------------------------------------------ a pass over a loader
+
+    @property
+    def has_unused_batch(self) -> bool:
+        return self in self._steps.pending and not self._steps.has_trained
+
+    def begin_pass(self) -> bool:
+        if not self.protected:
+            self._first_steps.clear()
+            return True
+        if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
+            self._epochs.has_only_looked(self._place)
+        frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
+        lines = [
+            its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
+        ]
+        self._place = " ".join(map(str, lines))
+        return self._epochs.may_train(self._place)
+
+    def is_first_pass(self) -> bool:
+        if self.number is None:
+            was_read, self._was_read = self._was_read, True
+        else:
+            was_read = self.number in self._epochs.read_loaders
+            self._epochs.read_loaders = sorted({*self._epochs.read_loaders, self.number})
+        return not was_read
+
+    def end_pass(self) -> None:
+        if self.protected:
+            self._epochs.has_ended_pass = True
+            self._steps.end_batches()
+            self._verify_state()
+
+    def abandon_pass(self) -> None:
+        steps = self._steps
+        if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
+            return
+        if not is_left_by_script(sys._getframe(1)):
+            return
+        if steps.rounds is not None and self.loader.num_done > 1:
+            with suppress(Interrupted, RuntimeError):  # see below
+                steps.rounds.agree_on_last_batch()
+        self._take_back()
+        if not self.loader.num_done:
+            self._epochs.has_only_looked(self._place)
+            return
+        # Python ignores exceptions while it closes a generator. The next call of a method of the
+        # job raises the error again.
+        with suppress(Interrupted, ConfigError, RuntimeError):
+            steps.end_batches()
+            self._verify_state()
+
+    def _take_back(self) -> bool:
+        """Give the last batch back if no optimizer step has used it. Return whether this was so."""
+        if not self.has_unused_batch or self._steps.is_after_batches:
+            return False
+        self._steps.take_back(self)
+        self.loader.take_back()
+        return True
+
+    def _verify_state(self) -> None:
+        """Verify the state after the last batch, because scripts often save the model there."""
+        self._steps.check()
+        self._verify()
+
+    # ------------------------------------------------------------ batches
+
+    def ask(self) -> bool:
+        steps = self._steps
+        if not self.protected:
+            steps.begin_call()
+            steps.check_in_evaluation()
+            self._check_unprotected()
+            return True
+        if steps.rounds is not None and (steps.rounds.is_due or self.loader.is_at_end):
+            steps.end_round()
+        steps.end_step()
+        if self in steps.pending and steps.is_after_batches:
+            raise ConfigError(
+                "the script reads a protected loader after another one has ended. An epoch ends "
+                "with the shortest protected loader, as in zip(loader_a, loader_b)"
+            )
+        if self in steps.pending:
+            steps.extend_step(ends_epoch=self.loader.is_at_end)
+            return True
+        self._at_first_request()
+        steps.go_on()
+        return not self._epochs.has_made(steps.step)
+
+    def _check_unprotected(self) -> None:
+        """Check that these batches are for an evaluation.
+
+        Raises:
+            ConfigError: the script trains on them.
+        """
+        steps = self._steps
+        if self.trains and not steps.is_protected and steps.gradients.are_watched:
+            raise ConfigError(
+                "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
+                "loop. Otherwise a fault loses the training state"
+            )
+        if steps.step <= _NUM_WATCHED and torch.is_grad_enabled():
+            self._first_steps.add(steps.step)
+        if (self.trains and steps.has_trained) or len(self._first_steps) >= _NUM_WATCHED:
+            raise ConfigError(
+                "the batches of the training loop are not protected, so a fault would repeat them. "
+                "Pass each loader of the training to job.protect(), and evaluate in torch.no_grad()"
+            )
+
+    def begin_step(self, batch: GlobalBatch) -> None:
+        if self.protected:
+            together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
+            if len(together) > 1 and any(is_stream(its.loader.dataset) for its in together):
+                raise ConfigError(
+                    "a step cannot use iterable data together with another protected loader, "
+                    "because their padding differs: combine the data in one data set"
+                )
+            is_last = batch.is_last or self._epochs.has_made(self._steps.step + 1)
+            self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.loaders)
+
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        if index and self.protected and self._steps.optimizers and self._steps.has_trained:
+            raise ConfigError(
+                "optimizer.step() was called too early, because more batches belong to this step: "
+                "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
+            )
+        if self.trains:
+            self._steps.gradients.begin_microbatch(batch, index)
+
+    def loaded(self, began_ns: int, num_samples: int) -> None:
+        if self.protected:
+            self._steps.clock.add_data(began_ns, num_samples)
+
+    def check_interrupted(self) -> None:
+        if self.protected:
+            self._steps.check()
+        else:
+            self._steps.check_in_evaluation()
+
+    def progress(self) -> None:
+        self._page.progress()

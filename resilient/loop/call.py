@@ -1,0 +1,600 @@
+"""Creates the parts of one call of the train function, connects them, and releases them again.
+
+The script sees a `TrainCall` through its `Job`. The worker calls `finish` when the function has
+returned, and `close` in any case.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from resilient.checks.script import ScriptChecks
+from resilient.data import samples
+from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
+from resilient.devices import groups
+from resilient.devices.generation import GenerationContext
+from resilient.devices.mesh import is_fully_sharded
+from resilient.errors import ConfigError
+from resilient.frameworks import accelerate, fabric, lightning_files
+from resilient.gradients.pipeline import Pipeline
+from resilient.loop import choices, epochs, sections
+from resilient.loop.batch_hooks import BatchHooks
+from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.diloco import DiLoCo, Rounds
+from resilient.loop.monitors import Monitors
+from resilient.loop.result import Result
+from resilient.loop.steps import Steps
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.check_records import TRIAL_SEED
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import ResumeKind
+from resilient.setup import first_call, first_weights, starts
+from resilient.setup.build import modules_in
+from resilient.state.gather import group_of, make_own_group
+from resilient.state.objects.fills import Fills
+from resilient.state.objects.nested import SEPARATOR, with_nested
+from resilient.state.objects.optimizers import KeptGradients
+from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
+from resilient.state.places.checkpoint_reader import newest_tree
+from resilient.state.small.rng import Generators, seed_rank
+from resilient.stderr import say
+from resilient.torch_private import ddp, gloo
+from resilient.torch_private.process_groups import backend_of, split_axis
+from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
+
+Loader = TypeVar("Loader", bound=JobLoader)
+
+
+class TrainCall:
+    """Everything that belongs to one call of the train function, in one generation.
+
+    The methods that `Job` also has are described there.
+
+    Attributes:
+        before_protect: is called at the beginning of `protect`.
+    """
+
+    is_rehearsal = False
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.context, self.generation_context, self.device = context, generation_context, device
+        self.steps = Steps(context, generation_context, device)
+        self.result = Result(context, generation_context, self.steps)
+        self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
+        self.monitors = Monitors(context, generation_context, self.steps)
+        point = generation_context.resume_point
+        # A checkpoint of an earlier start may lack a module, which then needs its first values.
+        may_lack = point.is_start and point.kind is ResumeKind.DISK
+        self.fills = Fills(context.fill_record, puts_off=point.step > 0 and not may_lack)
+        self.before_protect: Callable[[], None] = lambda: None
+        self._checks: ScriptChecks | None = None
+        self._mesh: DeviceMesh | None = None
+        self._data_mesh: DeviceMesh | None = None
+        self._batch_hooks: list[BatchHooks] = []
+        self._has_requested_batch = self._needs_first_weights = False
+        self._has_asked_for_stop = self._must_stop = False
+        self._began_s = time.monotonic()
+        context.builds.begin_generation(
+            (generation_context.rank, generation_context.world_size, generation_context.mesh)
+        )
+        ddp.begin_generation(
+            begin=self._begin_building,
+            broadcast=self._broadcast,
+            waiting=self.steps.clock.waiting,
+            add=self.steps.gradients.add,
+            group=lambda: self.steps.gradients.group,
+        )
+        samples.begin_generation()
+        accelerate.begin_generation(device)
+        fabric.begin_generation(device, generation_context.rank, point.step)
+
+    @property
+    def step(self) -> int:
+        self.epochs.note_use_of_progress()
+        return self.steps.step
+
+    @property
+    def first_world_size(self) -> int:
+        context, first = self.context, self.context.first_call
+        if not first.world_size:
+            first.world_size = self._saved_tree.get(first_call.NAME, {}).get("world_size", 0)
+        return first.world_size or context.first_world_size
+
+    def seed_generators(self, unseeded: Collection[str], seed_of_start: int) -> None:
+        """Let the set-up draw the same numbers as in the first call on this rank.
+
+        Args:
+            unseeded: the generators that the preamble has not seeded.
+            seed_of_start: becomes the seed of the training, unless an earlier start has chosen one.
+        """
+        first, trial = self.context.first_call, self.context.trial
+        if trial is not None and trial.is_seeded:
+            seed_of_start = TRIAL_SEED
+            unseeded = unseeded if self.generation_context.generation else Generators._fields
+        if not first.seed:
+            first.seed = self._saved_tree.get(first_call.NAME, {}).get("seed") or seed_of_start
+        seed_rank(first.seed, self.generation_context.rank, unseeded)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the train function was called before, also in an earlier start."""
+        return bool(self.generation_context.generation or self.generation_context.resume_point.step)
+
+    def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
+        """See `Loop.choose_once`."""
+        has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
+        if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
+            return None
+        context, on_disk = self.context, self._saved_tree
+        return choices.choose_once(context, self.generation_context, on_disk, name, choose)
+
+    @functools.cached_property
+    def _saved_tree(self) -> dict[str, Any]:
+        """The metadata of the newest checkpoint up to the resume point, or {}. Scripts need some of
+        its values before `protect` restores them."""
+        checkpoints, step = self.context.checkpoints, self.generation_context.resume_point.step
+        return newest_tree(checkpoints.directory, step) if checkpoints and step else {}
+
+    @property
+    def _has_stages(self) -> bool:
+        parallel = self.context.parallel
+        return parallel is not None and max(parallel.pipeline) > 1
+
+    def _begin_building(self) -> None:
+        self.steps.check()
+        self.steps.reached("building")
+
+    # ------------------------------------------------------------ the model
+
+    def use_diloco(self, options: DiLoCo | None) -> None:
+        """Divide the ranks into groups, before the script creates its DDP modules. Collective."""
+        if options is None or self.is_rehearsal:  # a rehearsal warms up the same kernels with DDP
+            return
+        self.steps.rounds = Rounds(options, self.context.protected)
+        self.steps.gradients.group = self.steps.rounds.group
+
+    def mesh(self) -> DeviceMesh:
+        self.steps.check()
+        if self._mesh is None:
+            sizes = self.generation_context.mesh
+            names = ("dp",) if sizes is None else ("pp", "dp", "tp")
+            shape = sizes or (self.generation_context.world_size,)
+            self._mesh = init_device_mesh(self.device.type, shape, mesh_dim_names=names)
+        return self._mesh
+
+    def data_mesh(self) -> DeviceMesh:
+        sizes, parallel = self.generation_context.mesh, self.context.parallel
+        axis = self.mesh() if sizes is None else self.mesh()["dp"]
+        if sizes is None or parallel is None or isinstance(parallel.shard_data, bool):
+            return axis
+        if self._data_mesh is None:
+            shards = parallel.shards_of(*sizes)
+            names = "dp_replicate", "dp_shard"
+            self._data_mesh = split_axis(axis, (sizes[1] // shards, shards), names)
+        return self._data_mesh
+
+    def build(self, factory: Callable[[], Any]) -> Any:
+        self._begin_building()
+        has_mesh = self.generation_context.mesh is not None
+        result = self.context.builds.build(factory, self.device, has_mesh=has_mesh)
+        if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
+            raise ConfigError(
+                "the factory of job.build() returns a DistributedDataParallel module, which "
+                "belongs to one generation: write DDP(job.build(make)), with a factory that makes "
+                "the plain module"
+            )
+        return result
+
+    def _broadcast(self, tensors: list[Tensor], group: Any, send: ddp.Send) -> None:
+        """Take part in the broadcast of DDP's constructor; see first_weights.py."""
+        if self.generation_context.resume_point.kind is not ResumeKind.INITIAL:
+            tensors = first_weights.to_broadcast_again(tensors, group, self.context.protected)
+        if tensors:
+            with self.context.builds.allowing_changes():
+                self.fills.watch(first_weights.broadcast(tensors, group, send))
+
+    def pipeline(self, *arguments: Any) -> Pipeline:
+        self.steps.check()
+        parallel = self.context.parallel or Parallel()
+        return Pipeline(*arguments, parallel=parallel, gradients=self.steps.gradients)
+
+    # ------------------------------------------------------------ the data
+
+    def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
+        """Create a loader of this class, and connect it with the steps."""
+        self._begin_building()
+        context, generation_context = self.context, self.generation_context
+        hooks = BatchHooks(self.steps, self.epochs, context, self._at_request, self.monitors.verify)
+        hooks.trains = not any(other.protected for other in self._batch_hooks)
+        of_job = LoaderContext(
+            hooks,
+            generation_context.replica,
+            generation_context.is_first_of_replica,
+            context.exact,
+            context.first_world_size,
+            self._saved_tree,
+            lambda: context.streams.claim(hooks.name),
+            context.protected.note_changes if generation_context.resume_point.is_start else None,
+            is_shared=generation_context.replica[1] < generation_context.world_size,
+        )
+        loader = hooks.loader = kind(of_job, *arguments, **options)
+        hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
+        accelerate.watch(loader, hooks)
+        fabric.watch()
+        self._batch_hooks.append(hooks)
+        return loader
+
+    def _at_request(self) -> None:
+        """Handle the first request for a protected batch.
+
+        Raises:
+            ConfigError: the script has changed parameters since `protect`.
+        """
+        if self._has_requested_batch:
+            return
+        self._has_requested_batch = True
+        context = self.context
+        is_first_call = self.generation_context.generation == 0 and not self.epochs.are_restored
+        if is_first_call and not context.protected.is_untouched():
+            raise ConfigError(
+                "parameters were changed between job.protect() and the first batch. After a "
+                "fault, this code would overwrite trained parameters. Initialise or load the "
+                "parameters before job.protect()"
+            )
+        if not self.epochs.loaders:  # else `Epochs` does this
+            context.protected.rewind_rng()
+
+    # ------------------------------------------------------------ the state
+
+    def add_task(self, task: sections.Task) -> None:
+        """See `Job.every`."""
+        self.steps.check()
+        if self.steps.is_protected:
+            raise ConfigError("job.every() comes before job.protect()")
+        self.steps.sections.recurring.add(task)
+
+    def protect(self, objects: dict[str, Any], *, has_unnamed: bool = False) -> None:
+        steps, context = self.steps, self.context
+        self._begin_building()
+        self._check_protectable(objects, has_unnamed)
+        self._name_back_end()
+        self.before_protect()
+        objects = self._with_own_objects(objects)
+        self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
+        mesh = self._find_mesh(objects)
+        if mesh is None:
+            steps.gradients.check_covers(objects)
+            steps.gradients.add_unwrapped(objects)
+        if steps.rounds is not None:
+            if mesh is not None or len(self.epochs.loaders) != 1:
+                raise ConfigError(
+                    "diloco= needs DistributedDataParallel, and a loop of the script over exactly "
+                    "one protected job.loader()"
+                )
+            params = steps.gradients.parameters
+            objects[Rounds.NAME] = steps.rounds.make_outer_optimizer(objects, params)
+        steps.watch([value for value in objects.values() if isinstance(value, Optimizer)])
+        context.builds.forget_changed()
+        context.page.act(Activity.RESTORING)
+        steps.reached("restoring")
+        has_peers = self.generation_context.world_size > 1 and dist.is_initialized()
+        if self.device.type != "cpu" and has_peers:
+            make_own_group()
+        steps.votes.confirm()  # the set-up may have used collectives
+        steps.sections.name_interrupted()
+        self._compare_data()
+        generation = self.generation_context.generation
+        if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
+            steps.set_up_s = time.monotonic() - self._began_s
+        generators = context.random_state.read()
+        self._end_fills(objects, mesh)
+        step = self._restore_and_compare(objects, mesh)
+        self.fills.close(is_restored=True)
+        if context.checkpoints is not None and self.generation_context.rank == 0:
+            starts.leave_newer(context.checkpoints, self.generation_context.resume_point)
+        if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
+            context.protected.compare_tensors(has_ddp=steps.gradients.has_ddp)
+        if self.epochs.are_restored:
+            # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
+            # tensor. `job.epochs` then sets the generators to those of the restored step.
+            context.random_state.write(generators)
+            context.protected.expect_repetition(is_unknown=self.epochs.repeats_later_code)
+            context.protected.drop_added_groups()
+        for optimizer in steps.optimizers if step else ():
+            mark_as_stepped(optimizer)
+        self._checks = ScriptChecks(objects, self.generation_context, steps)
+        self.monitors.attach()
+        steps.between_steps.append(self._stop_if_due)
+        steps.after_commit.append(self._name_changes)
+        steps.begin(step)
+        self.result.watch_loads()
+        self.monitors.record(objects, self._stop_now)
+        if self.epochs.loaders:
+            context.protected.watch_writes()
+        else:
+            context.injector.reached_loop(step)
+        steps.check()
+
+    def _name_back_end(self) -> None:
+        """Say what the job trains on. A script with groups of its own has made them by now."""
+        context, place = self.context, self.generation_context
+        if context.has_named_back_end or isinstance(context.client, NoAgent):
+            return
+        context.has_named_back_end = True
+        if place.rank == 0:
+            context.client.send(wire.TrainsOn(groups.describe(self.device)))
+        if place.local_rank == 0 and place.world_size > 1 and dist.is_initialized():
+            groups.warn_if_not_abortable(self.device)
+
+    def _check_protectable(self, objects: dict[str, Any], has_unnamed: bool) -> None:
+        if self.steps.is_protected:
+            raise ConfigError("call job.protect() only once, with all objects")
+        if has_unnamed:
+            raise ConfigError(
+                "job.protect() needs a name for each object: write job.protect(model=model, "
+                "optimizer=optimizer, loader=loader)"
+            )
+        if dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is None:
+            raise ConfigError(
+                "the default process group has no backend for the CPU, which a recovery needs: "
+                'call init_process_group("cpu:gloo,cuda:nccl")'
+            )
+        for name, value in objects.items():
+            if isinstance(value, DataLoader) and not hasattr(value, "state_dict"):
+                raise ConfigError(
+                    f"job.protect({name}=...) is a DataLoader: replace DataLoader(...) by "
+                    "job.loader(...), which takes the same arguments"
+                )
+
+    def _with_own_objects(self, objects: dict[str, Any]) -> dict[str, Any]:
+        """Return the objects without their wrappers, and with those that the runtime needs."""
+        names = {id(value): name for name, value in objects.items()}
+        for hooks in self._batch_hooks:
+            hooks.name = names.get(id(hooks.loader), "")
+        loaders = [hooks.loader for hooks in self._batch_hooks if hooks.protected]
+        for hooks in self._batch_hooks:
+            hooks.trains = hooks.protected or not loaders
+        self.steps.has_loaders = bool(loaders)
+        # A framework has its own loop over the epochs.
+        self.epochs.loaders = [its for its in loaders if not isinstance(its, FrameworkLoader)]
+        num_ranks = self.context.first_world_size
+        for loader in self.epochs.loaders:
+            loader.end_epoch()  # the script may have read batches from it
+            accelerate.check_length(loader)
+            num_ranks = loader.first_world_size
+
+        def unwrap(value: Any) -> Any:
+            return accelerate.unwrap(ddp.unwrap(fabric.unwrap(value)), num_ranks)
+
+        objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
+        objects |= _generators_of_loaders(objects)
+        objects[first_call.NAME] = self.context.first_call
+        objects |= accelerate.numbered_saves(self.choose_once, is_repeated=self.is_repeated)
+        optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
+        # Such an object must be equal on all ranks, but each stage has other parameters.
+        objects[KeptGradients.NAME] = KeptGradients([] if self._has_stages else optimizers)
+        if self.steps.sections.recurring.tasks:
+            objects[sections.NAME] = self.steps.sections.recurring
+        if loaders:
+            objects[epochs.NAME] = self.epochs
+        return objects
+
+    def _compare_data(self) -> None:
+        """Say at a start if the ranks have given a protected loader different data. Collective."""
+        context, point = self.generation_context, self.generation_context.resume_point
+        says = context.rank == 0 and (point.is_start or not context.generation)
+        for hooks in self._batch_hooks:
+            if hooks.protected and not hooks.loader.compare_data(context.has_peers) and says:
+                say(
+                    f"the ranks have given {hooks.name} different data, but job.loader() divides "
+                    "the data itself. So samples are skipped or repeated, and a replaced rank may "
+                    f"get other data again. {SAME_DATA}"
+                )
+
+    def _find_mesh(self, objects: dict[str, Any]) -> Mesh | None:
+        """Return the mesh if the job has one or the script has used FSDP2, and prepare for it."""
+        context, steps, generation_context = self.context, self.steps, self.generation_context
+        if is_fully_sharded(objects.values(), generation_context.world_size):
+            if context.exact:
+                raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
+        elif context.parallel is None:
+            # A script may leave FSDP2 out if only a single rank is left.
+            old = generation_context.resume_point, context.protected.placement
+            if all(its.sharding_id < MIN_ID_OF_TABLES for its in old):
+                return None
+        context.builds.drop_modules()  # a sharded module belongs to one generation
+        steps.gradients.add_protected(objects, self.mesh()["dp"])
+        return generation_context.mesh or (1, generation_context.world_size, 1)
+
+    def _end_fills(self, objects: dict[str, Any], mesh: Mesh | None) -> None:
+        """Drop the fills of the protected parameters, because all of these are restored next."""
+        modules = [its for its in objects.values() if isinstance(its, nn.Module)]
+        params = [param for module in modules for _, param in sharded_parameters(module)]
+        context = self.generation_context
+        is_source = context.rank in context.resume_point.source_ranks
+        self.fills.end(params, allocates=mesh is not None or not is_source)
+
+    def _restore_and_compare(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
+        """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
+        first = self.context.first_call
+        built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
+        first.built = built
+        if not first.world_size and not self.step:  # a later step comes with the first values
+            first.world_size, first.hyperparameters = self.context.first_world_size, built
+        point = self.generation_context.resume_point
+        try:
+            step = self._restore(objects, mesh)
+        except ConfigError as error:
+            if not point.is_start:
+                raise
+            raise ConfigError(
+                f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "
+                "and its optimizer, go back to the old settings. A script with job.protect() can "
+                "also protect what has changed under a new name"
+            ).with_traceback(error.__traceback__) from None
+        is_new_setting = point.is_start and first.world_size == self.context.first_world_size
+        line = first.describe_changes(is_new_setting=is_new_setting)
+        if self.generation_context.rank == 0 and line:
+            say(line)
+        return step
+
+    def _name_changes(self) -> None:
+        """Say once how the script differs from the checkpoint of an earlier start."""
+        changes, step = (
+            self.context.protected.take_changes(),
+            self.generation_context.resume_point.step,
+        )
+        if changes and self.generation_context.rank == 0:
+            say(f"changed since the checkpoint of step {step}: {'; '.join(changes)}")
+
+    def _restore(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
+        """Restore the state of the objects, and return the number of committed steps."""
+        generation_context, parallel = self.generation_context, self.context.parallel
+        return self.context.protected.protect(
+            objects,
+            resume_point=generation_context.resume_point,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            generation=generation_context.generation,
+            group=dist.group.WORLD if dist.is_initialized() else None,
+            mesh=mesh,
+            copy_every=None if parallel is None else parallel.copy_every,
+            predecessor=generation_context.predecessor,
+            confirm=self.steps.votes.confirm,
+            needs_first_weights=self._needs_first_weights,
+        )
+
+    # ------------------------------------------------------------ in the loop
+
+    def commit(self) -> None:
+        self.steps.end_step(always=self.steps.is_protected and not self.steps.optimizers)
+        self.steps.go_on()
+
+    def skip(self) -> None:
+        self.steps.begin_call()
+        if not self.steps.is_protected:
+            raise ConfigError("job.skip() comes after job.protect()")
+        if self.steps.rounds is not None:
+            self.steps.rounds.refuse_within("job.skip()")
+        if self.context.protected.stepped:
+            raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
+        self.steps.end_step(always=True)
+        if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
+            self.steps.go_on()
+
+    def log(self, values: dict[str, Any]) -> None:
+        self.steps.check()
+        generation, rank = self.generation_context.generation, self.generation_context.rank
+        repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
+        step = self.steps.step if repeated is None else repeated
+        numbers = self.context.metrics.log(step, generation, rank, values)
+        if "loss" in numbers:
+            self.context.page.set_loss(numbers["loss"])
+
+    # ------------------------------------------------------------ the end
+
+    def stop_requested(self) -> bool:
+        client = self.context.client
+        self.steps.check()
+        if not self._has_asked_for_stop:
+            self._has_asked_for_stop = True
+            client.ask_for_stop_notice(always=True)
+        has_notice = torch.tensor(int(client.has_stop_notice), device="cpu")
+        if self.generation_context.world_size > 1 and dist.is_initialized():
+            gloo.wait(dist.all_reduce(has_notice, group=group_of(None), async_op=True))
+        return bool(has_notice)
+
+    def stop(self) -> None:
+        self._must_stop = True
+        if not self.steps.is_protected:  # no step will be committed
+            self._stop_if_due()
+
+    def _stop_if_due(self) -> None:
+        if self._must_stop:
+            self._stop_now()
+
+    def _stop_now(self) -> None:
+        self.context.client.send(ev.DrainRequested(0))
+        self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
+        self.steps.check()
+        sys.exit(os.EX_TEMPFAIL)  # there is no agent
+
+    def finish(self) -> None:
+        """Commit the last step after the train function has returned, and wait for the device."""
+        self.result.begin_return()
+        self.epochs.finish()
+        self.steps.end_step()
+        self.result.undo_sections()
+        self._name_changes()
+        point, is_first = self.generation_context.resume_point, self.generation_context.rank == 0
+        if point.is_start and is_first and self.steps.is_protected and not self.steps.has_committed:
+            say(
+                f"no step was left to make after the checkpoint of step {point.step}. To train "
+                "further, give the script more epochs or steps. To begin a new training, choose "
+                "another --checkpoint-dir"
+            )
+        self.steps.votes.confirm()  # the last checkpoint has the changes after the last step
+        if self.device.type != "cpu":
+            torch.accelerator.synchronize(self.device)
+        self.monitors.finish()
+        if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
+            self.context.protected.end_function()
+        self._stop_if_due()
+        self.steps.check()
+
+    def close(self, *, is_interrupted: bool = False) -> None:
+        """Release everything that belongs to the generation, because the script may still have its
+        `Job`.
+
+        Args:
+            is_interrupted: the train function will be called again.
+        """
+        self.fills.close()
+        ddp.end_generation()
+        lightning_files.release_callbacks()
+        self.steps.close()
+        self.epochs.close()
+        self.result.close()
+        self.monitors.close()
+        if self._checks is not None:
+            self._checks.close()
+        for hooks in self._batch_hooks:
+            hooks.loader.close()
+        self._batch_hooks, self.epochs.loaders = [], []
+        self._mesh = self._data_mesh = self._checks = None
+        self.context.protected.release()
+        self.context.protected.rank_state.detach(resets=is_interrupted)
+
+
+def _generators_of_loaders(objects: dict[str, Any]) -> dict[str, torch.Generator]:
+    """Return the generators from which protected loaders draw the seed of each epoch, unless the
+    script has protected them itself."""
+    given = set(map(id, objects.values()))
+    return {
+        f"{name}{SEPARATOR}generator": its.generator
+        for name, its in objects.items()
+        if isinstance(its, JobLoader) and its.generator and id(its.generator) not in given
+    }
+
+
+def _tensors_of(objects: Iterable[Any]) -> list[Tensor]:
+    """Return the parameters and the buffers of the modules among these objects."""
+    modules = [its for its in objects if isinstance(its, nn.Module)]
+    return [tensor for its in modules for tensor in (*its.parameters(), *its.buffers())]

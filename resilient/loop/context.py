@@ -1,0 +1,136 @@
+"""Everything that a worker process keeps from one generation to the next (`ProcessContext`).
+
+Process groups, hooks and the `Job` belong to one generation, and are created again for the next
+one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import torch
+
+from resilient.data.sources import ShardCache
+from resilient.errors import Interrupted
+from resilient.loop.injector import Injector
+from resilient.loop.metrics import MetricsLog
+from resilient.protocol import wire
+from resilient.protocol.check_records import Trial
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.page import Page
+from resilient.protocol.startup import CheckpointOptions
+from resilient.setup.build import BuildCache
+from resilient.setup.first_call import FirstCall
+from resilient.state.objects.fills import Record
+from resilient.state.protect import Protected
+from resilient.state.small.rng import Generators, RandomState
+
+
+class AgentConnection(Protocol):
+    """The methods of `AgentClient` that a `Job` uses. `NoAgent` has them, too.
+
+    Attributes:
+        may_persist: whether checkpoints may be written now.
+        has_stop_notice, paused_generation, is_interruptible: see `AgentClient`.
+    """
+
+    page: Page
+    may_persist: bool
+    has_stop_notice: bool
+    paused_generation: int
+    is_interruptible: bool
+
+    def send(self, message: wire.Message) -> None: ...
+    def ask_for_stop_notice(self, *, always: bool) -> None: ...
+    def abort(self, generation: int) -> None: ...
+    def is_aborted(self, generation: int) -> bool: ...
+    def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
+    def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
+
+
+class NoAgent:
+    """Replaces the agent if `resilient-run` has not started this process. There is no recovery."""
+
+    def __init__(self) -> None:
+        self.page = Page.create("alone")
+        self.may_persist = True
+        self.has_stop_notice = self.is_interruptible = False
+        self.paused_generation = -1
+
+    def send(self, message: wire.Message) -> None:
+        pass
+
+    def ask_for_stop_notice(self, *, always: bool) -> None:
+        pass
+
+    def abort(self, generation: int) -> None:
+        pass
+
+    def is_aborted(self, generation: int) -> bool:
+        return False
+
+    def wait_abort(self, generation: int, timeout_s: float) -> bool:
+        return False
+
+    def call_at_abort(self, call: Callable[[], None] | None) -> None:
+        pass
+
+
+@dataclass
+class ProcessContext:
+    """Everything that this process keeps from one generation to the next.
+
+    Attributes:
+        client: the connection to the agent.
+        protected: the training state.
+        step: number of committed steps in this state.
+        first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
+            job began. The default size of the global batch follows from it.
+        first_call: the values of the first call of the train function, also in an earlier start.
+        exact, parallel: the arguments of `@resilient.train`.
+        has_result: the train function has returned something else than None.
+        has_named_back_end: this process has said what it trains on, if that is its task.
+        trial: the order of `resilient check`, if this command has started the job.
+        metrics: writes the values of `job.log`.
+        node_directory: a temporary directory that the workers of this node share, or "".
+        first_random_state: state of the random number generators before the first call of the train
+            function.
+        interrupted_section_step: the step after which an exception has interrupted a section or
+            other work on this rank; -1 if there was none.
+        streams: open sources of iterable data, which the next generation uses again.
+        builds: results of `job.build`, which the next generation uses again.
+        fill_record: what the last complete set-up has drawn to initialise its tensors.
+    """
+
+    client: AgentConnection
+    protected: Protected
+    injector: Injector
+    checkpoints: CheckpointOptions | None = None
+    device: torch.device | None = None
+    step: int = 0
+    first_world_size: int = 1
+    first_call: FirstCall = field(default_factory=FirstCall)
+    exact: bool = False
+    parallel: Parallel | None = None
+    has_result: bool = False
+    has_named_back_end: bool = False
+    trial: Trial | None = None
+    metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
+    node_directory: str = ""
+    first_random_state: Generators | None = None
+    interrupted_section_step: int = -1
+    streams: ShardCache = field(default_factory=ShardCache)
+    random_state: RandomState = field(default_factory=RandomState)
+    builds: BuildCache = field(default_factory=BuildCache)
+    fill_record: Record = field(default_factory=dict)
+
+    @property
+    def page(self) -> Page:
+        return self.client.page
+
+    def check(self, generation: int) -> None:
+        """Raise Interrupted if the agent has aborted this generation."""
+        if self.client.is_aborted(generation):
+            raise Interrupted(f"generation {generation} has ended")

@@ -1,0 +1,207 @@
+"""DiLoCo and LocalSGD: groups of ranks train on their own, and meet only after each round.
+
+The method is that of Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
+Models" (arXiv 2311.08105). In a *round*, each group makes some *inner steps* with DDP and with the
+optimizer of the script. Then all ranks average how far their parameters have moved. An *outer
+optimizer* takes this average as the gradient of the parameters with which the round began.
+
+**One round is one committed step.** The parameters are equal on all ranks after each round, so they
+can be restored like those of DDP. But the inner steps overwrite them. Therefore, the committed
+state is a copy in host memory (`Protected.keeps_copy`), which also gives the beginning of a round.
+
+The state of the inner optimizer differs between the groups, and is never exchanged in a healthy
+job. A surviving rank keeps its own. A new rank gets that of another rank, from its group if
+possible. So the loss of a node loses no round, and needs no copy over the slow links.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.errors import ConfigError
+from resilient.state.gather import gather_words
+from resilient.state.objects.optimizers import keeper_of
+from resilient.state.protect import Protected
+
+BUCKET_BYTES = 32 << 20
+"""The parameters are exchanged in parts of about this size, which bounds the additional memory."""
+
+
+@dataclass(frozen=True)
+class DiLoCo:
+    """The options of `@resilient.train(diloco=...)`, for nodes that are joined by slow links.
+
+    Attributes:
+        inner_steps: number of global batches, and so of optimizer steps, in one round. The last
+            round of an epoch may be shorter. `job.step` and all options in steps count the rounds.
+        lr, momentum: of the outer optimizer, which is SGD with Nesterov momentum. The defaults are
+            those of arXiv 2311.08105. `lr=1, momentum=0` gives LocalSGD.
+        group_size: the largest number of ranks of a node that train together with DDP. None means
+            all ranks of the node.
+
+    Raises:
+        ConfigError: a value is out of its range.
+    """
+
+    inner_steps: int
+    lr: float = 0.7
+    momentum: float = 0.9
+    group_size: int | None = None
+
+    def __post_init__(self) -> None:
+        counts = self.inner_steps, 1 if self.group_size is None else self.group_size
+        if any(type(count) is not int or count < 1 for count in counts):
+            raise ConfigError(f"{self}: inner_steps and group_size must be whole numbers from 1 on")
+        if not (self.lr > 0 and 0 <= self.momentum < 1):
+            raise ConfigError(f"{self}: lr must be above 0, and momentum from 0 to below 1")
+
+
+class Rounds:
+    """The rounds of one call of the train function. Creating this object is a collective.
+
+    Attributes:
+        group: the process group in which DDP averages the gradients.
+        num_batches: the global batches that the loop has received in the round in progress.
+        has_stepped: an inner optimizer has stepped since the loop received the newest one of them.
+        is_over: the outer optimizer has stepped, and the round is not committed yet.
+    """
+
+    NAME = "job.outer_optimizer"
+
+    def __init__(self, options: DiLoCo, protected: Protected) -> None:
+        self._options, self._protected = options, protected
+        self.num_batches, self.has_stepped, self.is_over = 0, False, False
+        self._error: RuntimeError | None = None
+        node, rank = int(os.environ.get("GROUP_RANK", "0")), dist.get_rank()
+        ranks = [other for other, its in enumerate(gather_words([node], None)) if its == [node]]
+        size = options.group_size or len(ranks)
+        first = ranks.index(rank) // size * size
+        protected.local_group = ranks[first]
+        self.group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
+
+    def make_outer_optimizer(self, objects: Mapping[str, Any], params: list[Tensor]) -> Optimizer:
+        """Return the outer optimizer for these parameters of the protected objects.
+
+        Raises:
+            ConfigError: there is nothing to train, or an optimizer has collectives of its own.
+        """
+        inner = [its for its in objects.values() if isinstance(its, Optimizer)]
+        if not inner or any(keeper_of(its) is not its for its in inner):
+            raise ConfigError("diloco= needs a protected optimizer, and does not support ZeRO")
+        self._inner = inner
+        self._first_trained = self._trained()
+        lr, momentum = self._options.lr, self._options.momentum
+        self._outer = torch.optim.SGD(params, lr, momentum, nesterov=momentum > 0)
+        return self._outer
+
+    def _trained(self) -> set[Tensor]:
+        groups = [group for optimizer in self._inner for group in optimizer.param_groups]
+        return {param for group in groups for param in group["params"] if param.requires_grad}
+
+    def begin_batch(self) -> None:
+        self.num_batches, self.has_stepped = self.num_batches + 1, False
+
+    def agree_on_last_batch(self) -> None:
+        """Count the newest batch as used if any group has stepped for it. Collective."""
+        self.has_stepped = [1] in gather_words([self.has_stepped], None)
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the round has all its batches. The optimizer steps are not counted, because a
+        group may leave one out, for example after a gradient that is not finite."""
+        return self.num_batches >= self._options.inner_steps
+
+    def refuse_within(self, call: str) -> None:
+        """Raise ConfigError if a round is in progress, because this call would commit a step."""
+        if self.num_batches:
+            raise ConfigError(
+                f"with diloco=, {call} cannot be called within a round: use `continue` to leave "
+                "out a batch, and job.every() for work between two rounds"
+            )
+
+    def end(self) -> None:
+        """End the round in progress. All ranks have the same parameters then.
+
+        Collective. Each rank has the same weight, so a group counts for its number of ranks.
+
+        Raises:
+            ConfigError: the script trains a parameter that the groups do not exchange.
+            RuntimeError: the exchange has failed, in this call or in an earlier one. It cannot be
+                repeated, because it has changed some of the parameters.
+        """
+        if self._error is not None:
+            raise self._error
+        if self._trained() - self._first_trained:
+            raise ConfigError(
+                "with diloco=, a parameter that was frozen or missing in job.protect() is never "
+                "averaged: let it require a gradient from the start, and freeze it afterwards"
+            )
+        if not self.has_stepped:
+            _refuse_accumulation(self._outer.param_groups[0]["params"])
+        try:
+            self._exchange()
+        except RuntimeError as error:  # it is lost if a `break` has ended the round
+            self._error = error
+            raise
+        self.num_batches, self.is_over = 0, True
+
+    @torch.no_grad()
+    def _exchange(self) -> None:
+        params = self._outer.param_groups[0]["params"]
+        before = self._protected.committed_parameters()
+        inner_gradients = [param.grad for param in params]
+        self._outer.zero_grad()
+        for bucket in _buckets(params):
+            moved = torch.cat([param.flatten() for param in bucket])
+            for param in bucket:
+                param.copy_(before[param])
+            moved.neg_().add_(torch.cat([param.flatten() for param in bucket]))
+            dist.all_reduce(moved)
+            parts = moved.div_(dist.get_world_size()).split([param.numel() for param in bucket])
+            for param, part in zip(bucket, parts, strict=True):
+                if param.requires_grad or part.any():  # momentum must not move a frozen parameter
+                    param.grad = part.view(param.shape).to(param.dtype)
+            self._outer.step()  # it leaves out the parameters without a gradient
+            self._outer.zero_grad()
+            self._protected.progress()
+        for param, gradient in zip(params, inner_gradients, strict=True):
+            param.grad = gradient
+
+
+def _refuse_accumulation(params: list[Tensor]) -> None:
+    """Let the next backward pass fail if it adds to the gradients of the round that has ended.
+
+    A fault would lose them, although their samples count as trained. Only that pass can tell,
+    because a script may also leave out a step, and clear its gradients later.
+    """
+    param = next((its for its in params if its.requires_grad and its.grad is not None), None)
+    if param is None:
+        return
+
+    def check(_: Tensor) -> None:
+        hook.remove()
+        if param.grad is not None and param.grad.any():
+            raise ConfigError(
+                "with diloco=, gradients cannot be kept from one round to the next: use "
+                "job.loader(accumulate=...) and `if loader.step_due:` to accumulate them"
+            )
+
+    hook = param.register_hook(check)
+
+
+def _buckets(params: list[Tensor]) -> Iterator[list[Tensor]]:
+    bucket, num_bytes = [], 0
+    for param in params:
+        bucket.append(param)
+        num_bytes += param.nbytes
+        if num_bytes >= BUCKET_BYTES or param is params[-1]:
+            yield bucket
+            bucket, num_bytes = [], 0

@@ -1,0 +1,473 @@
+"""The epochs of `job.epochs`, and the repetition of an epoch that a fault has interrupted.
+
+The script runs some code again that the restored state already includes: the code between
+`job.protect` and the loop over the epochs, and the code before the batches of the current epoch.
+This code must compute the same variables as the first time, and its changes to protected objects
+must not count twice. So it gets the small state that the epoch began with. When the loop over the
+batches begins, all protected objects return to the committed step.
+
+An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
+loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
+repeats the last batch, too. steps.py explains how the end of an epoch is committed.
+
+An epoch is *cut short* if `max_steps` ends it, or if the script leaves both loops before the last
+batch and returns. Such an epoch does not count as ended, so a later job skips none of its batches.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import operator
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.utils.hooks import RemovableHandle
+
+from resilient.data.loader import JobLoader
+from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError, Interrupted
+from resilient.gradients.batches import batch_seed
+from resilient.loop.context import ProcessContext
+from resilient.loop.result import Result
+from resilient.loop.steps import StepPhase, Steps
+from resilient.protocol.model import ResumeKind
+from resilient.state.gather import gather_words
+from resilient.state.objects import settings
+from resilient.state.objects.plain import Replicated
+from resilient.state.small.rank_state import EpochStart
+from resilient.state.small.rng import set_seed
+from resilient.stderr import say
+
+NAME = "job.epochs"
+"""Name of the `Epochs` object among the protected objects."""
+
+
+class AlreadyReturned(BaseException):
+    """Ends a call of the train function, which had returned None on every rank before. It also
+    ends the runs of `resilient check`."""
+
+
+class EpochNumbers:
+    """The numbers of the remaining epochs.
+
+    Args:
+        at_break: is called when the script leaves a loop over them early. Each loop has an iterator
+            of its own for this, because a progress bar may keep this object for longer.
+    """
+
+    def __init__(self, numbers: Iterator[int], at_break: Callable[[], None]) -> None:
+        self._numbers, self._at_break = numbers, at_break
+
+    def __iter__(self) -> Iterator[int]:
+        try:
+            for number in self._numbers:  # noqa: UP028  `yield from` would close them
+                yield number
+        except GeneratorExit:
+            if is_left_by_script(sys._getframe().f_back):
+                self._at_break()
+            raise
+
+    def __next__(self) -> int:
+        return next(self._numbers)
+
+
+class CountedEpochNumbers(EpochNumbers):
+    """Epoch numbers that have a length, so a progress bar can show a total."""
+
+    length = 0
+
+    def __len__(self) -> int:
+        return self.length
+
+
+class Epochs(Replicated):
+    """The loops over `job.epochs` in one call of the train function. This is a protected object.
+
+    Attributes:
+        num_ended: the number of epochs that have ended on every rank.
+        loaders: the protected loaders.
+        read_loaders: the numbers of the loaders with persistent data workers that were read.
+        has_returned: the train function has returned on every rank after the committed step.
+        has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
+        repeated_step: while the code before the batches runs again, the value that `job.step` had
+            there the first time.
+    """
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        generation_context: GenerationContext,
+        steps: Steps,
+        result: Result,
+    ) -> None:
+        self._result = result
+        self.num_ended = 0
+        self.loaders: list[JobLoader] = []
+        self.read_loaders: list[int] = []
+        self.repeated_step: int | None = None
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected, self._rank_state = context.protected, context.protected.rank_state
+        self._is_in_epoch = False
+        self._is_in_loop = False  # the script has not asked for the epoch after the current one
+        self._was_left = False  # the train function has returned without asking for it
+        self._max_steps: int | None = None  # of the loop in which the current epoch began
+        self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
+        self._total: int | None = None  # the arguments of the newest loop of the job
+        self._total_steps: int | None = None
+        self._lines: list[int] = []  # the line of each loop of the job in the script
+        self._restored_loop = 0  # the loop in which the restored step was made
+        self.has_returned = self.has_ended_pass = False
+        self._start: EpochStart | None = None  # of the current epoch
+        self._forward_hook: RemovableHandle | None = None
+        self._has_used_progress = False  # in the repeated code before the batches
+
+    @property
+    def are_restored(self) -> bool:
+        """Whether the restored step was made in a loop over `job.epochs`."""
+        return self._restored_loop > 0
+
+    @property
+    def repeats_later_code(self) -> bool:
+        """Whether code between two loops, or after the last one, may run again in this call."""
+        return self._restored_loop > 1 or self.has_returned
+
+    @property
+    def _is_within_batches(self) -> bool:
+        """Whether the job has already trained on batches of the current epoch."""
+        return any(loader.num_done for loader in self.loaders)
+
+    def has_made(self, num_steps: int) -> bool:
+        """Return whether the current loop over the epochs ends after this number of steps."""
+        return self._max_steps is not None and num_steps >= self._max_steps
+
+    @property
+    def _is_cut_short(self) -> bool:
+        """Whether the current epoch has work left, with which a later loop continues."""
+        if self._was_left and not self.has_ended_pass:
+            return True  # even after the last batch, the code after the batches is missing
+        is_whole = any(loader.is_at_end for loader in self.loaders)
+        return (self.has_made(self._steps.step) or self._was_left) and not is_whole
+
+    @property
+    def _next_epoch(self) -> int:
+        return self.num_ended + (self._is_in_epoch and not self._is_cut_short)
+
+    def numbers(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
+        """Return the iterator of `job.epochs`.
+
+        Args:
+            line: the line of the call in the script.
+        """
+        self._steps.check()
+        try:
+            num_epochs, max_steps = (
+                None if its is None else operator.index(its) for its in (num_epochs, max_steps)
+            )
+        except TypeError:
+            raise ConfigError(
+                f"job.epochs({num_epochs!r}, max_steps={max_steps!r}): the number of epochs or "
+                "steps must be a whole number"
+            ) from None
+        numbers = self._run(num_epochs, max_steps, line)
+        if num_epochs is None:
+            return EpochNumbers(numbers, self._at_break)
+        counted = CountedEpochNumbers(numbers, self._at_break)
+        counted.length = max(0, num_epochs - self._next_epoch)
+        return counted
+
+    def _run(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
+        if not self.loaders:
+            raise ConfigError(
+                "job.epochs() needs a protected loader: call job.protect(model=model, "
+                "optimizer=optimizer, loader=loader) before the loop, with a loader that "
+                "job.loader() returned"
+            )
+        self._enter_loop(num_epochs, max_steps, line)
+        self._protected.keep_settings()
+        self._rank_state.set_anchor(f"loop {self._loop}")
+        if self._loop <= self._restored_loop and not self._steps.has_committed:
+            self._rewind()
+            if self._loop < self._restored_loop:
+                self._protected.drop_added_groups()
+                return
+            if self.has_returned:
+                self._skip_the_rest()
+                self._result.end_loop()
+                return
+            if self._loop > 1:
+                self._warn_of_newer_model("between the loops over job.epochs()")
+        while self._continues(num_epochs, max_steps):
+            self._end()
+            self._max_steps = max_steps
+            self._show_total(num_epochs, max_steps)
+            self._begin()
+            self._is_in_loop = True
+            yield self.num_ended
+            self._is_in_loop = False
+        self._end_loop(is_sure=True)
+
+    def _at_break(self) -> None:
+        # Python ignores exceptions while it closes a generator. The next call of a method of the
+        # job raises the error again.
+        with suppress(Interrupted, ConfigError, RuntimeError):
+            if self._steps.phase is not StepPhase.ENDED:
+                self._end_loop(is_sure=False)
+
+    def _end_loop(self, *, is_sure: bool) -> None:
+        """Keep the result, because the code after the loop may overwrite it."""
+        if self._protected.checkpoint_directory is None:
+            return
+        if self._is_in_epoch:
+            self._steps.end_batches()
+        self._result.end_loop(is_sure=is_sure)
+
+    def _continues(self, num_epochs: int | None, max_steps: int | None) -> bool:
+        num_steps = self._steps.step + self._steps.is_made
+        if max_steps is not None and num_steps >= max_steps:
+            return False
+        return num_epochs is None or self._next_epoch < num_epochs
+
+    def _show_total(self, num_epochs: int | None, max_steps: int | None) -> None:
+        """Tell the agent how many steps the job will have made after this loop, if possible."""
+        totals = [] if max_steps is None else [max_steps]
+        if num_epochs is not None:
+            left = [loader.steps_until(num_epochs) for loader in self.loaders]
+            totals += [self._context.step + its for its in left if its is not None]
+        if totals:
+            self._context.page.set_total_steps(min(totals))
+
+    def _skip_the_rest(self) -> None:
+        """End the train function, because it has returned on every rank before. A rank was lost
+        afterwards, for example while the last checkpoint was written.
+
+        The restored state has the changes of the code after the loop. So this code runs again only
+        if the script needs a return value.
+        """
+        results = [[int(self._context.has_result)]]
+        if self._generation_context.has_peers:
+            results = gather_words(results[0], None)
+        if [1] not in results:
+            raise AlreadyReturned
+
+    def _enter_loop(self, num_epochs: int | None, max_steps: int | None, line: int) -> None:
+        """Find out which loop of the job this is.
+
+        Raises:
+            ConfigError: the same loop had another number of epochs before the fault.
+        """
+        later = self._lines[self._loop :]
+        self._loop += 1
+        if line in later:  # this call may have skipped loops, such as a warm-up
+            self._loop += later.index(line)
+        elif not later:
+            self._lines.append(line)
+        before, is_restored = self._total, self._loop == self._restored_loop
+        if is_restored and self._generation_context.resume_point.is_start:
+            old = {"the number of epochs": before, "max_steps": self._total_steps}
+            new = dict(zip(old, (num_epochs, max_steps), strict=True))
+            self._protected.note_changes(settings.differences(old, new))
+        elif is_restored and before != num_epochs:
+            raise ConfigError(
+                f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
+                "number of epochs of the whole training, which must not depend on files that the "
+                "script writes"
+            )
+        if self._loop >= self._restored_loop:
+            self._total, self._total_steps = num_epochs, max_steps
+
+    def _begin(self) -> None:
+        """Prepare for the code between `for epoch` and the loop over the batches."""
+        self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
+        self._steps.begin_epoch()
+        self._protected.forget_result()
+        self._protected.watch_writes()
+        if self._context.exact:  # the generators are not a part of the state then
+            set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
+        start = self._rank_state.epoch_start if self._is_within_batches else None
+        if start is None:
+            self._start = self._protected.read_epoch_start(self._context.step)
+            return
+        self._start, self.repeated_step = start, start.step
+        self._protected.repeat_epoch(start)
+
+        def warn(*_: Any) -> None:
+            if not torch.compiler.is_compiling():
+                hook.remove()
+                self.note_use_of_progress()
+                self._warn_of_newer_model("before the batches of the epoch")
+
+        # A hook of the model itself would also get into its copies, and into pickles of it.
+        hook = self._forward_hook = register_module_forward_pre_hook(warn)
+
+    def note_use_of_progress(self) -> None:
+        """Note that the script uses the model or the step, which are newer in repeated code."""
+        if self._start is None or self.repeated_step is None or self._has_used_progress:
+            return
+        self._has_used_progress = True
+        if self._generation_context.resume_point.is_start:  # the rates so far are settings
+            self._protected.read_rates(self._start, keeps_new=True)
+
+    def may_train(self, place: str) -> bool:
+        """Return whether the script may train on a new iterator over a protected loader.
+
+        Otherwise the iterator only shows the first batch of the epoch, as in `next(iter(loader))`.
+
+        Args:
+            place: the lines of the script that have created the iterator.
+
+        Raises:
+            ConfigError: the script is not in a loop over `job.epochs`.
+        """
+        if not self._is_in_epoch:
+            raise ConfigError(
+                "the loop over the protected loader must be in a loop over job.epochs(), so that "
+                "training continues with the right epoch after a fault: write `for epoch in "
+                "job.epochs(10):` instead of `for epoch in range(10):`. To train for a number of "
+                "steps, write job.epochs(max_steps=1000)"
+            )
+        if self._steps.phase is StepPhase.LAST_STEP and self._steps.is_made:
+            self._steps.end_batches()
+        if self._steps.is_after_batches:
+            return False
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            return True
+        assert self._start is not None
+        if self.repeated_step is not None and place in self._start.peeks:
+            return False
+        self._begin_batches(self._start)
+        return True
+
+    def _begin_batches(self, start: EpochStart) -> None:
+        """Handle the end of the code before the batches."""
+        self.close()
+        self._rank_state.set_anchor("batches")
+        if not self._is_within_batches or self._rank_state.epoch_start is None:
+            drawn = start.generators.without(self._context.random_state.read())
+            start = replace(start, generators=drawn, rates=self._protected.read_rates(start))
+            self._rank_state.epoch_start = start
+        elif not self._steps.has_committed:  # the restored state has the changes of this code
+            # Another rate is a new setting, unless it may follow from the newer model or step.
+            if self._generation_context.resume_point.is_start:
+                rates = self._protected.read_rates(start, keeps_new=not self._has_used_progress)
+                self._name_late_rates(start)
+                self._rank_state.epoch_start = replace(self._rank_state.epoch_start, rates=rates)
+            self._rewind()
+        self._protected.begin_batches()
+        self._steps.begin_batches()
+
+    def _name_late_rates(self, start: EpochStart) -> None:
+        """Say which other rates of the code before the batches have no effect in this epoch."""
+        changes = self._protected.describe_dropped_rates(start)
+        if changes and self._generation_context.rank == 0:
+            say(
+                f"the code before the batches sets other values than when this epoch began: "
+                f"{'; '.join(changes)}. They may follow from the newer job.step or model, which it "
+                "has read first. So the old values hold until the next epoch. To change them now, "
+                "set them before this code reads job.step or calls the model"
+            )
+
+    def has_only_looked(self, place: str) -> None:
+        """Note that the script has dropped an iterator, and is still before its batches."""
+        assert self._start is not None
+        self._start = replace(self._start, peeks=(*self._start.peeks, place))
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            self._steps.begin_epoch()
+            self._protected.watch_writes()
+
+    def _end(self, *, has_returned: bool = False) -> None:
+        """End the epoch that has begun, if there is one."""
+        if not self._is_in_epoch:
+            return
+
+        def advance() -> None:
+            # A later job repeats the beginning of an epoch that was cut short, as after a fault.
+            if not (self._is_cut_short and has_returned):
+                self._rank_state.epoch_start = None
+            if not self._is_cut_short:
+                self.num_ended += 1
+                for loader in self.loaders:
+                    loader.end_epoch()
+            self._is_in_epoch, self.has_returned = False, has_returned
+
+        self.close()
+        self._steps.end_epoch(advance)
+        if not has_returned:
+            self._steps.check()
+            self._steps.run_between_steps()
+
+    def finish(self) -> None:
+        """End the last epoch, because the train function has returned.
+
+        Raises:
+            ConfigError: the function has not come to the loop in which the training was.
+        """
+        if 0 < self._loop < self._restored_loop:
+            raise ConfigError(
+                "the train function has returned before it came to the loop over job.epochs() in "
+                "which the training was. Enter all loops in each call, also the finished ones"
+            )
+        self._was_left = self._is_in_loop
+        self._end(has_returned=True)
+
+    def close(self) -> None:
+        """End the repetition of the code before the batches."""
+        self.repeated_step = None
+        if self._forward_hook is not None:
+            self._forward_hook.remove()
+
+    def _rewind(self) -> None:
+        """Undo what the function has done to protected objects since they were restored."""
+        self._protected.rewind_modules()
+        self._protected.rewind_small_state()
+
+    def _warn_of_newer_model(self, where: str) -> None:
+        if self._generation_context.rank == 0:
+            say(
+                f"the code {where} runs again, but with the model of step {self._context.step}. If "
+                "this code evaluates or saves the model, its results differ from the first time. "
+                "To avoid this, move it into the epoch, after the batches"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "num_ended": self.num_ended,
+            "loop": max(self._loop, self._restored_loop),
+            "total": self._total,
+            "total_steps": self._total_steps,
+            "lines": self._lines,
+            "read_loaders": self.read_loaders,
+            "has_returned": self.has_returned,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.num_ended, self.read_loaders = state["num_ended"], state["read_loaders"]
+        # A job that is started again from its last checkpoint may want to train for longer.
+        is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
+        self.has_returned = state["has_returned"] and is_same_job
+        self._restored_loop, self._lines = state["loop"], state["lines"]
+        if self._loop < self._restored_loop:
+            self._total, self._total_steps = state["total"], state["total_steps"]
+
+
+def is_left_by_script(frame: FrameType | None) -> bool:
+    """Return whether the script drops an iterator because its loop is over, and not because of an
+    exception or a call such as `next(iter(loader))`.
+
+    `break` and `return` remove the iterator with an instruction of its own. `zip` and `islice` drop
+    it in the instruction that asks for the next item. If the answer is wrongly False, the job
+    notices the end of the loop only at the next call.
+
+    Args:
+        frame: the frame of the iterator. Generators between it and the loop are skipped.
+    """
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

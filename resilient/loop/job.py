@@ -1,0 +1,375 @@
+"""The `Job` object, which gives a train function its rank, its data, and its recovery from faults.
+
+This file has only the public calls and their documentation. call.py has the work behind them.
+
+If the generation is aborted, the next call of a method raises `Interrupted`, which ends the train
+function. In the training loop, the method first commits the step in progress, if the optimizer has
+made this step. So no step is lost that all ranks have made.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import Any, TypeVar
+
+from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
+
+from resilient.data.loader import JobLoader
+from resilient.gradients.pipeline import Pipeline
+from resilient.loop.call import TrainCall
+from resilient.loop.framework_loop import adapt
+from resilient.loop.sections import Task
+from resilient.setup.build import name_of
+
+Result = TypeVar("Result")
+
+
+class Job:
+    """The object that the train function gets as its first argument.
+
+    A `Job` belongs to one call of the train function. After a fault, the next call gets a new one.
+
+    Attributes:
+        rank: number of this process in the job, from 0. It can change after a fault.
+        local_rank: number of this process on its node, from 0.
+        world_size: number of ranks. It changes when ranks are lost for good, or join the job.
+        generation: 0 at first. It grows by at least 1 before each further call of the function.
+        device: GPU of this rank, or the CPU.
+        is_rehearsal: whether a spare makes this call for `--rehearse`. Its results are thrown away.
+    """
+
+    def __init__(self, call: TrainCall) -> None:
+        self.rank = call.generation_context.rank
+        self.local_rank = call.generation_context.local_rank
+        self.world_size = call.generation_context.world_size
+        self.generation = call.generation_context.generation
+        self.device = call.device
+        self.is_rehearsal = call.is_rehearsal
+        self._call = call
+
+    def __repr__(self) -> str:
+        return (
+            f"Job(rank={self.rank}, world_size={self.world_size}, "
+            f"generation={self.generation}, step={self.step})"
+        )
+
+    # ------------------------------------------------------------ position and mesh
+
+    @property
+    def step(self) -> int:
+        """Number of committed steps, which is also the index of the step in progress.
+
+        Before the call of `protect`, it is the step from which the job continues. In the code
+        after the batches of an epoch, it includes the last step of this epoch. If the job continues
+        within an epoch, the code before the batches gets the step of the next batch, too.
+        """
+        return self._call.step
+
+    @property
+    def first_world_size(self) -> int:
+        """Number of ranks with which the training began. With `parallel=`, it counts the replicas.
+
+        It stays the same on another number of ranks, and in a job that continues from a checkpoint.
+        The global batch stays the same, too. So compute hyperparameters from this number.
+        """
+        return self._call.first_world_size
+
+    @property
+    def mesh(self) -> DeviceMesh:
+        """The `DeviceMesh` of all ranks. Each call of the train function gets a new one.
+
+        With `parallel=`, it has the axes "pp" (pipeline stages), "dp" (replicas) and "tp" (tensor
+        parallelism). Some of them can have the size 1. Without `parallel=`, it has only the axis
+        "dp".
+        """
+        return self._call.mesh()
+
+    @property
+    def data_mesh(self) -> DeviceMesh:
+        """The `DeviceMesh` for `fully_shard(module, mesh=...)`, which is the axis "dp" of `mesh`.
+
+        If `shard_data` of `resilient.Parallel` is a number, the axis is split into the two axes
+        "dp_replicate" and "dp_shard".
+        """
+        return self._call.data_mesh()
+
+    # ------------------------------------------------------------ before the loop
+
+    def build(self, factory: Callable[[], Result]) -> Result:
+        """Call `factory()`, and keep its result for the next call of the train function.
+
+        After a fault, a surviving process gets the same result again. This saves the time to load a
+        pretrained model or to tokenise a data set. The random number generators continue as if
+        `factory` had run.
+
+        A module is moved to `device`, also if it is in a tuple. `factory` is called again if the
+        script has changed such a module between `build` and `protect`, and always with `parallel=`
+        or FSDP2. The script must not change any other result. Such a result is made again if `rank`
+        or `world_size` has changed.
+
+        Args:
+            factory: function without arguments and without collectives. The train function must
+                build the same things in the same order each time.
+
+        Raises:
+            ConfigError: the result is a `DistributedDataParallel` module, an optimizer, a loader of
+                the job or an iterator.
+        """
+        return self._call.build(factory)  # type: ignore[no-any-return]
+
+    def loader(
+        self,
+        dataset: Any,
+        batch_size: int | None = 1,
+        shuffle: bool = False,
+        *,
+        accumulate: int = 1,
+        max_batch_size: int | None = None,
+        whole_batches: bool = False,
+        equal_batches: bool = False,
+        num_replicas: int | None = None,
+        seed: int = 0,
+        state_every: int = 100,
+        **options: Any,
+    ) -> JobLoader:
+        """Return a `torch.utils.data.DataLoader` that gives each rank its share of every batch.
+
+        Pass the loader to `protect`, and read it once in each epoch of `epochs`. Each rank gets the
+        batches that a DataLoader with a `DistributedSampler` would give it, and a fault skips or
+        repeats no sample. If ranks are lost for good, the other ranks share the same global batch.
+        A loader that is not passed to `protect` is for evaluation.
+
+        With `parallel=`, a replica takes the place of a rank. All its ranks get the same batches.
+
+        Args:
+            dataset: the whole data, which is the same on every rank. It is a map-style or an
+                iterable data set, or a DataLoader, whose arguments are then used. It can be a
+                prefetcher, which is an iterable that keeps a DataLoader in an attribute, and makes
+                one batch of each of its batches. The loader then has its attributes, too. It can
+                also be a function `make(shard, num_shards, epoch)` that returns the samples of one
+                shard. Iterable data must give the same samples each time.
+            batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
+                ranks. None means that each item of the data is a ready batch. Fewer ranks then
+                get more batches, so write `if loader.step_due:` before `optimizer.step()`.
+            shuffle: whether the order of a map-style data set changes in each epoch.
+            accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
+                number, as with `DistributedDataParallel`.
+            max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
+                lost, the other ranks then get more batches for each optimizer step, instead of
+                larger ones. Write `if loader.step_due:` before `optimizer.step()`.
+            whole_batches: never join or cut batches, for example those with a budget of tokens.
+                Fewer ranks then get more batches, so write `if loader.step_due:`.
+            equal_batches: give all ranks batches of the same size, and do not weight them. This is
+                for a forward pass or a loss with a collective. On another number of ranks, a few
+                samples of each step may then be used twice.
+            num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
+                the data has this number of shards. By default, it is the number of ranks with
+                which the job began.
+            seed: the seed for the order of the samples, and for all random numbers in iterable
+                data. Data workers draw what they draw under torchrun, unless batches keep their
+                size on fewer ranks, or a replica has several ranks. They use this seed then. With
+                `exact=True`, it is the seed for all random numbers of a step.
+            state_every: number of steps after which the ranks exchange the `state_dict()` of
+                iterable data. A rank that takes over a shard continues from there.
+            options: other arguments of a `DataLoader`. A `sampler` or `batch_sampler` with the
+                attributes `rank` and `num_replicas` is used as it is. Any other one describes the
+                whole data, and is divided among the ranks.
+
+        Raises:
+            ConfigError: an argument is not supported.
+        """
+        return self._call.loader(
+            JobLoader,
+            dataset,
+            batch_size,
+            shuffle=shuffle,
+            accumulate=accumulate,
+            max_batch_size=max_batch_size,
+            whole_batches=whole_batches,
+            equal_batches=equal_batches,
+            num_replicas=num_replicas,
+            seed=seed,
+            state_every=state_every,
+            **options,
+        )
+
+    def pipeline(
+        self,
+        schedule: Callable[..., Any],
+        stage: Any,
+        loss_fn: Callable[[Any, Any], Tensor],
+        loader: JobLoader,
+    ) -> Pipeline:
+        """Return an object that runs a pipeline schedule of torch on the batches of a loader.
+
+        Write `loss = pipeline.step(x, target=y)` in place of the forward and the backward pass.
+
+        Args:
+            schedule: a class of `torch.distributed.pipelining`, such as `Schedule1F1B`.
+            stage: the `PipelineStage` of this rank, or a list for an interleaved schedule.
+            loss_fn: function of an output and a target that returns the mean loss of the samples.
+            loader: the loader of the training.
+        """
+        return self._call.pipeline(schedule, stage, loss_fn, loader)
+
+    def adapt(self, trainer: Any, **objects: Any) -> None:
+        """Add fault recovery to a `Trainer` of Hugging Face, TRL or Lightning.
+
+        Call this method before `trainer.train()` or `trainer.fit()`.
+
+        Args:
+            objects: further objects that change during the training, such as a reward model. They
+                are protected as by `protect`.
+
+        Raises:
+            ConfigError: the trainer uses an option that is not supported.
+        """
+        adapt(self._call, trainer, objects)
+
+    def epochs(
+        self, num_epochs: int | None = None, *, max_steps: int | None = None
+    ) -> Iterator[int]:
+        """Return the numbers of the epochs that are left.
+
+        The epochs have the numbers from 0 to `num_epochs` - 1. The code after the loop over the
+        loader belongs to the epoch, for example an evaluation or `scheduler.step()`. If a fault
+        interrupts this code, the last batch and this code run again. So its changes to protected
+        objects take effect exactly once. After a fault within the batches, the epoch begins again
+        with the small state that it began with, and the loader skips to the committed batch.
+
+        Args:
+            num_epochs: number of epochs of the whole training. None means that there is no limit.
+            max_steps: number of steps of the whole training. The loader and this loop end after
+                this step. If it is within an epoch, a later loop or job continues this epoch.
+
+        Raises:
+            ConfigError: no loader was passed to `protect`.
+        """
+        return self._call.epochs.numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
+
+    def protect(self, *unnamed: Any, **objects: Any) -> None:
+        """Restore the state of these objects after a fault.
+
+        Only these objects and the global random number generators survive a fault. So pass
+        everything that changes during the training: modules, optimizers, schedulers, gradient
+        scalers, the loader, a `resilient.State`, lists, dicts, tensors, random number generators,
+        plain objects, and any object with `state_dict()` and `load_state_dict()`. Each object needs
+        a name, as in `job.protect(model=model, optimizer=optimizer, loader=loader)`. Call this
+        method once, directly before the training loop. None is ignored, such as an unused scaler.
+        The modules, optimizers and schedulers inside a plain object are restored, too. An object
+        that only some ranks pass belongs to the numbers of these ranks.
+
+        At the beginning of a job with FSDP2 or `parallel=`, the call makes all replicas of the
+        modules equal. Otherwise only DDP does that, for the module that it wraps. After a fault,
+        the call gives all ranks the state from which the job continues. Each rank gets its own
+        small state, such as its running loss. The objects are changed in place.
+
+        Raises:
+            ConfigError: this is the second call, an object cannot be restored, or the names or
+                shapes differ from those of the state that is restored.
+        """
+        given = {name: value for name, value in objects.items() if value is not None}
+        self._call.protect(given, has_unnamed=bool(unnamed))
+        self._call.context.client.ask_for_stop_notice(always=False)
+
+    # ------------------------------------------------------------ in the loop
+
+    def commit(self) -> None:
+        """Commit the step that a protected optimizer has made.
+
+        Call this method at the end of each step, in a loop that draws its own batches. If no
+        optimizer is protected, each call counts as one step.
+        """
+        self._call.commit()
+
+    def skip(self) -> None:
+        """Leave out a batch: commit the step in progress without an optimizer step.
+
+        A loop over a protected loader can simply `continue` instead, and then `step` does not count
+        the batch. All ranks must skip the same batches. So decide by a value that is equal on all
+        ranks, such as the norm of the averaged gradients, and not by the loss of one rank.
+
+        Raises:
+            ConfigError: `protect` was not called, or the optimizer has already made the step.
+        """
+        self._call.skip()
+
+    def log(self, **values: Any) -> None:
+        """Record numbers for the step in progress, such as `loss=0.7`.
+
+        `resilient report --html` draws them. They are written to the log directory of the job. If
+        several ranks log the same name, the plot shows the mean. If a value is a tensor on a GPU,
+        the call waits for the GPU.
+
+        Raises:
+            ConfigError: a value is not a number.
+        """
+        self._call.log(values)
+
+    def section(self, name: str, timeout_s: float | None = None) -> AbstractContextManager[None]:
+        """Mark work between two steps, such as an evaluation that uses collectives.
+
+        Use it on every rank, as `with job.section("evaluation"):` after the optimizer step. The
+        section first commits this step. Its changes to protected objects take effect when every
+        rank has completed the section, so the ranks wait for each other at its end. Its random
+        numbers do not change those of the training.
+
+        If a fault or a stop interrupts the section, it does not run again. To repeat it, use
+        `every`. But before and after the batches of an epoch, it runs again with that code.
+
+        Args:
+            name: name of the section in the report, and in messages about hanging ranks.
+            timeout_s: seconds without progress after which a rank counts as hanging. It takes the
+                place of `--hang-timeout`, and of the timeout of the process group.
+        """
+        return self._call.steps.section(name, timeout_s)
+
+    def every(
+        self,
+        num_steps: int,
+        call: Callable[[], object],
+        *,
+        name: str = "",
+        timeout_s: float | None = None,
+    ) -> None:
+        """Call a function on every rank after each `num_steps` committed steps.
+
+        Call this method before `protect`. If a fault or a stop interrupts the function, it runs
+        again. So the function must be able to write its files twice. Its changes to protected
+        objects take effect when every rank has completed it.
+
+        Args:
+            num_steps: number of steps between two calls.
+            call: function without arguments.
+            name: name in the report. By default, it is the name of the function.
+            timeout_s: seconds without progress after which a rank counts as hanging. It takes the
+                place of `--hang-timeout`, and of the timeout of the process group.
+
+        Raises:
+            ConfigError: `protect` was already called.
+        """
+        self._call.add_task(Task(name or name_of(call), num_steps, call, timeout_s))
+
+    # ------------------------------------------------------------ stopping early
+
+    def stop_requested(self) -> bool:
+        """Return whether the job was asked to stop, by SIGTERM or SIGINT on any node.
+
+        This is a small collective on the CPU, so all ranks get the same answer. Call it on all
+        ranks, at the beginning of a step. After the first call, a signal no longer interrupts the
+        ranks at once. They have half of `--shutdown-timeout` to save their files and to return.
+        The job then ends with exit code 75.
+        """
+        return self._call.stop_requested()
+
+    def stop(self) -> None:
+        """Stop the whole job after the step in progress, for example at a time limit of the script.
+
+        The call returns, and the job stops when this step is committed. The last step of an epoch
+        includes the code after the batches. One rank is enough. With `--checkpoint-dir`, the step
+        is written to disk. The exit code is 75, and the next start continues from there.
+        """
+        self._call.stop()

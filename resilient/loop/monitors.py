@@ -1,0 +1,193 @@
+"""The work of the runtime on committed steps: checkpoints and comparisons.
+
+`Monitors.attach` shows in one place which collectives run between two steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from resilient.checks.verifier import Verifier
+from resilient.devices.generation import GenerationContext
+from resilient.loop.context import ProcessContext
+from resilient.loop.epochs import AlreadyReturned
+from resilient.loop.steps import StepPhase, Steps
+from resilient.protocol.check_records import CUT
+from resilient.state.small.rank_state import is_comparison_due
+from resilient.stderr import say
+
+if TYPE_CHECKING:
+    from resilient.checks.recorder import Recorder
+
+
+class Monitors:
+    """The monitors of one call of the train function."""
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+    ) -> None:
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected = context.protected
+        self._verifier: Verifier | None = None
+        self._recorder: Recorder | None = None
+        self._compared_step = max(1, generation_context.resume_point.step)
+        self._considered_step = self._written_step = -1  # for a checkpoint on disk
+        # A fault may have cancelled the newest checkpoint that was due.
+        self._may_lack_checkpoint = generation_context.generation > 0
+        self._is_overdue = False  # the newest checkpoint lacks a section
+
+    def attach(self) -> None:
+        """Add the monitors to the steps, after the state was restored."""
+        steps = self._steps
+        steps.between_steps += [self._run_tasks, self._compare_small_state]
+        if every := self._protected.verify_every:
+            self._verifier = Verifier(every, self._generation_context.resume_point)
+            steps.between_steps.append(self._verify_if_due)
+        else:
+            steps.between_steps += [self._checkpoint_on_disk, self._protected.checkpoint_in_memory]
+            steps.before_last_step.append(self._copy_before_last_step)
+            steps.sections.after_section.append(self._write_again)
+        steps.after_batches += [self.verify, self._run_tasks]
+
+    def record(self, objects: Mapping[str, Any], stop: Callable[[], None]) -> None:
+        """Record each optimizer step, and stop or end the run, if `resilient check` asks for it.
+
+        Args:
+            stop: stops the job at once, as after `job.stop()`.
+        """
+        context, generation, steps = self._context, self._generation_context, self._steps
+        if (trial := context.trial) is None:
+            return
+        from resilient.checks.recorder import Recorder  # it imports the slow compiler of torch
+
+        name = f"{generation.generation}-{generation.rank}"
+        recorder = self._recorder = Recorder(trial, objects, name, lambda: steps.step)
+        has_mesh = context.parallel is not None
+        recorder.begin(steps.step, generation.world_size, is_exact=context.exact, has_mesh=has_mesh)
+
+        def between_steps() -> None:
+            # A kill or a stop comes next. If it interrupted another rank in the last step, this
+            # rank could rightly lack a part of its small state, and the result would vary.
+            steps.votes.wait_for_all()
+            if trial.stop_step is not None and steps.step >= trial.stop_step:
+                stop()
+            if recorder.last_step + 1 >= trial.num_steps:
+                Path(trial.directory, CUT).touch()
+                raise AlreadyReturned
+
+        steps.between_steps.append(between_steps)
+
+    def _checkpoint_on_disk(self) -> None:
+        """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
+        is missing. Collective."""
+        checkpoints, step = self._context.checkpoints, self._context.step
+        if checkpoints is None or not checkpoints.every or step == self._considered_step:
+            return
+        self._considered_step, newest_due = step, step - step % checkpoints.every
+        is_regular = step == newest_due and self._steps.has_committed
+        is_due = is_regular or self._is_overdue
+        self._may_lack_checkpoint &= newest_due > 0
+        if not is_due and not self._may_lack_checkpoint:
+            return
+        survey = self._protected.survey_disk(step, lists=not is_due)
+        if survey.is_busy or survey.is_lost:
+            self._may_lack_checkpoint |= survey.is_lost
+            if is_regular and survey.is_busy and self._generation_context.rank == 0:
+                say(f"checkpoint of step {step} is skipped: the one before is still being written")
+            return
+        self._may_lack_checkpoint = self._is_overdue = False
+        if is_due or survey.newest_step < newest_due:
+            self._persist(step)
+
+    def _copy_before_last_step(self) -> None:
+        """Copy the committed step to the memory of the node, or else to disk. Collective.
+
+        The next step is committed only after the code that follows the batches. Without a copy, a
+        stop during an evaluation would lose all steps since the newest checkpoint.
+        """
+        protected, step = self._protected, self._context.step
+        protected.checkpoint_before_last_step()
+        has_copy = protected.has_memory_checkpoints or protected.keeps_copy
+        if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
+            return
+        survey = protected.survey_disk(step, lists=True)
+        if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
+            self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
+
+    def _write_again(self) -> None:
+        """Replace the checkpoint of this step, because it lacks a section that runs only once. If
+        it is still being written, the training does not wait, and a later step is written."""
+        if (step := self._context.step) == self._written_step:
+            survey = self._protected.survey_disk(step, lists=False)
+            if survey.is_busy or survey.is_lost:
+                self._is_overdue = True
+            else:
+                self._persist(step)
+
+    def _persist(self, step: int, *, waits: bool = False) -> None:
+        checkpoints, self._written_step = self._context.checkpoints, step
+        if checkpoints is not None and self._context.client.may_persist:
+            self._protected.persist(
+                step,
+                checkpoints.directory,
+                keep=checkpoints.keep,
+                keep_every=checkpoints.keep_every,
+                waits=waits,
+            )
+
+    def _run_tasks(self) -> None:
+        """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
+        sections, step = self._steps.sections, self._steps.step
+        if any(sections.recurring.due(step)):
+            if self._verifier is not None:
+                self._compare_tensors(self._verifier)
+            sections.do_due(step)
+            self._steps.check()
+
+    def _compare_small_state(self) -> None:
+        step = self._context.step
+        if step > self._compared_step and is_comparison_due(step):
+            self._compared_step = step
+            self._steps.compare_ranks()
+
+    def _verify_if_due(self) -> None:
+        if self._verifier is not None and self._verifier.is_due(self._context.step):
+            self.verify()
+
+    def verify(self) -> None:
+        """Compare the state of all ranks. If they agree, make the checkpoints of this step.
+
+        All ranks also call this method before code that may save the model. It does nothing without
+        `--verify-every`, or if this step is already verified.
+        """
+        verifier, step = self._verifier, self._steps.step
+        if verifier is None or verifier.last_due_step == step:
+            return
+        if self._steps.phase is StepPhase.HELD:  # only a committed step can be copied
+            if verifier.compared_step != step:
+                self._compare_tensors(verifier)
+            return
+        self._compare_tensors(verifier)
+        is_first, verifier.last_due_step = verifier.last_due_step is None, step
+        self._checkpoint_on_disk()
+        if is_first or step % verifier.every == 0:  # the first call only reserves the memory
+            self._protected.checkpoint_in_memory()
+
+    def _compare_tensors(self, verifier: Verifier) -> None:
+        """Raise Interrupted if the states of the ranks differ."""
+        mismatch = verifier.compare(self._steps.step, self._protected.live_tensors())
+        self._steps.mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
+        self._steps.check()
+
+    def finish(self) -> None:
+        """Tell the user if the final state is not verified."""
+        if self._verifier is not None and self._generation_context.rank == 0:
+            self._verifier.warn_if_unverified(self._context.step)
+
+    def close(self) -> None:
+        """Release the objects of the script."""
+        if self._recorder is not None:
+            self._recorder.close()
+        self._recorder = None

@@ -1,0 +1,130 @@
+"""Finds the moment at which a training is over, so that its last checkpoint holds its result.
+
+Many scripts load their best weights at the end, for a test or an export. A checkpoint with these
+weights and the optimizer of the last step would be a state that the training has never had. So the
+state is set aside at each moment after which no step may follow; see `Protected.keep_result`:
+
+* a loop over `job.epochs` ends, or a framework ends its training
+* the script calls `load_state_dict` of an optimizer or of a trained module, outside of a step
+
+If the script overwrites its parameters in another way after its last commit, the job says that its
+last step is not on disk; see `Protected.end_function`.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from contextlib import ExitStack
+from typing import Any
+
+from torch import nn
+
+from resilient.devices.generation import GenerationContext
+from resilient.loop.context import ProcessContext
+from resilient.loop.steps import StepPhase, Steps
+from resilient.patches import around, patch
+from resilient.state.gather import gather_words
+
+
+class Result:
+    """The result of one call of the train function. Without a checkpoint directory, nothing is set
+    aside."""
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+    ) -> None:
+        self._context, self._protected, self._steps = context, context.protected, steps
+        self._has_peers = generation_context.has_peers
+        self._loop_ended_at = -1  # the step after which the newest loop has ended
+        self._section_ended_at = -1  # the step after which the newest `job.section` has ended
+        self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
+        self._undo = ExitStack()
+
+    def watch_loads(self) -> None:
+        """Notice the calls of `load_state_dict` until `close`.
+
+        A hook of the model itself would also get into its copies, and into pickles of it.
+        """
+        if self._protected.checkpoint_directory is None:
+            return
+
+        def load_state_dict(original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
+            if self._trains(module):
+                self._before_load()
+            return original(module, *args, **kwargs)
+
+        patch(nn.Module, "load_state_dict", around(load_state_dict), until=self._undo)
+        for optimizer in self._steps.optimizers:
+            hook = optimizer.register_load_state_dict_pre_hook(lambda *_: self._before_load())
+            self._undo.callback(hook.remove)
+        self._steps.sections.after_section.append(self._note_section)
+
+    def _note_section(self) -> None:
+        self._section_ended_at = self._steps.step
+
+    def _before_load(self) -> None:
+        """Set the state aside at the first call of `load_state_dict` after a step.
+
+        If the same line of the script has made this call after an earlier step, it belongs to the
+        training. It is ignored then, because each call would copy the parameters.
+        """
+        if not self._may_be_over():
+            return
+        step = self._steps.step + self._steps.is_made
+        place = hash(
+            tuple((id(its.f_code), line) for its, line in traceback.walk_stack(sys._getframe()))
+        )
+        if self._loads.setdefault(place, step) == step and not self._protected.has_result:
+            self._keep(is_sure=True)
+
+    def _may_be_over(self) -> bool:
+        """Return whether the training may have made its last step."""
+        steps = self._steps
+        if steps.is_after_batches or steps.is_made:
+            return True
+        is_between = steps.phase is StepPhase.STEPPING and not steps.pending and steps.step > 0
+        is_undone = steps.has_loaders and not steps.has_committed  # code before the first batch
+        is_in_task = steps.sections.is_running and not steps.sections.is_in_once
+        return is_between and not is_undone and not is_in_task
+
+    def _trains(self, module: nn.Module) -> bool:
+        groups = (group for its in self._steps.optimizers for group in its.param_groups)
+        trained = {id(param) for group in groups for param in group["params"]}
+        return any(id(param) in trained for param in module.parameters())
+
+    def end_loop(self, *, is_sure: bool = True) -> None:
+        """Set the state aside, because a training loop has ended.
+
+        Args:
+            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
+        """
+        self._loop_ended_at = self._steps.step
+        self._keep(is_sure=is_sure)
+
+    def _keep(self, *, is_sure: bool) -> None:
+        steps = self._steps
+        is_open = steps.is_made or steps.is_after_batches or steps.sections.is_in_once
+        self._protected.keep_result(is_committed=not is_open, is_sure=is_sure)
+
+    def begin_return(self) -> None:
+        """Let the next commit take the result, because the train function has returned."""
+        self._protected.is_returning = True
+        if self._protected.has_overwritten_result():
+            # The restored state lacks these weights, so the code after the loop must run again.
+            self._context.has_result = True
+        elif self._loop_ended_at != self._steps.step:  # the script has put its weights back
+            self._protected.forget_result()
+
+    def undo_sections(self) -> None:
+        """Return to the result if a section after the last step has committed other weights.
+        Collective."""
+        if self._section_ended_at != self._steps.step:
+            return
+        has_result = [[int(self._protected.has_result)]]
+        if [1] in (gather_words(has_result[0], None) if self._has_peers else has_result):
+            with self._steps.sections.begin("the result") as section:
+                section.end()
+
+    def close(self) -> None:
+        self._undo.close()

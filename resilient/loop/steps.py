@@ -1,0 +1,687 @@
+"""The commit protocol: when the work of a step becomes a part of the state that survives a fault.
+
+Theory of operation
+-------------------
+
+A *step* is everything that the script does with one global batch. A step is *made* when a protected
+optimizer has stepped, or when a gradient scaler or the script has skipped it. It is *committed* at
+the next call of the runtime, usually the request for the next batch. So the code between
+`optimizer.step()` and the next batch belongs to the step. If the script requests a batch before the
+step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
+step that some rank has committed.
+
+A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
+with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
+gets the state from one that is ahead. Only its own small state is missing there. Each rank
+therefore records this state before it lets the others go on; see `others_may_commit`. With local
+steps, the ranks can be further apart. Their states are shards then; see
+state/moving/rank_shards.py.
+
+**The last step of an epoch includes the code after the batches.** This step is *held*, and is
+committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
+the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
+to protected objects take effect exactly once. The loader announces the last batch, and the ranks
+make a checkpoint then: in memory, or else on disk. A `break` comes without notice. So after a
+`break`, a fault returns to an older checkpoint.
+
+An epoch can also end when its last step is committed already: the script leaves the loop before
+`optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
+which changes the committed step afterwards; see sections.py.
+
+If the generation is aborted, a call first commits the step that is made, and then raises
+`Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
+first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
+can commit a step that it has made, the job returns to the newest memory checkpoint.
+
+A *pause* is an abort that loses no step. A rank carries it out just before its optimizer. It has
+the gradients of all ranks then, so all have committed the step before. Its own state is still
+unchanged, and no other shard can change without its vote. With DiLoCo or without an optimizer, the
+rank pauses after its commit instead.
+
+With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
+
+`TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from resilient import imports
+from resilient.devices import timeouts
+from resilient.devices.device import is_capturing
+from resilient.devices.generation import GenerationContext
+from resilient.devices.step_clock import StepClock
+from resilient.errors import ConfigError, Interrupted, StaleGeneration
+from resilient.gradients.averaging import Gradients
+from resilient.loop.context import ProcessContext
+from resilient.loop.diloco import Rounds
+from resilient.loop.sections import AFTER_BATCHES, Section, Sections
+from resilient.loop.votes import Votes
+from resilient.patches import around, patch
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.model import Mismatch
+from resilient.stderr import say
+from resilient.torch_private.gloo import ConnectionWatch
+
+MAX_UNCOMMITTED = 300
+"""Number of optimizer steps that are allowed before the first commit, or after the batches of an
+epoch. In reinforcement learning, many optimizer steps can belong to one commit."""
+
+_ABORT_WAIT_S = 10.0
+"""How long to wait for an abort after a connection was lost. It usually comes within
+milliseconds."""
+
+
+class StepPhase(enum.Enum):
+    """The place of the train function in its loops.
+
+    Attributes:
+        BUILDING: before `job.protect`.
+        STEPPING: in a step, or between two steps.
+        BEFORE_BATCHES: between `for epoch` and the loop over the batches.
+        LAST_STEP: the loop has the last batch of an epoch.
+        HELD: after the batches of an epoch. The last step is made, but not committed.
+        AMENDING: after the batches of an epoch. The last step is committed.
+        ENDED: the call of the train function is over.
+    """
+
+    BUILDING = enum.auto()
+    STEPPING = enum.auto()
+    BEFORE_BATCHES = enum.auto()
+    LAST_STEP = enum.auto()
+    HELD = enum.auto()
+    AMENDING = enum.auto()
+    ENDED = enum.auto()
+
+
+TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
+    StepPhase.BUILDING: {
+        StepPhase.STEPPING: "the state is restored, or the script trains without job.protect",
+    },
+    StepPhase.STEPPING: {
+        StepPhase.BEFORE_BATCHES: "an epoch begins, or the script has only looked at a batch",
+        StepPhase.LAST_STEP: "the loop gets the last batch of the epoch",
+        StepPhase.HELD: "the script leaves the loop after an optimizer step",
+        StepPhase.AMENDING: "the loop ends without a step in progress",
+    },
+    StepPhase.BEFORE_BATCHES: {
+        StepPhase.STEPPING: "the script requests a batch",
+        StepPhase.HELD: "the epoch has an optimizer step, but no batch",
+        StepPhase.AMENDING: "the epoch has no step",
+    },
+    StepPhase.LAST_STEP: {
+        StepPhase.STEPPING: "the script gives the batch back, or requests another one",
+        StepPhase.HELD: "the step is made",
+        StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
+    },
+    StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is committed"},
+    StepPhase.AMENDING: {StepPhase.STEPPING: "the epoch ends, and the section changes the step"},
+    StepPhase.ENDED: {},
+}
+"""For each phase, the phases that can follow, and why. ENDED can follow every phase."""
+
+
+class Steps:
+    """The steps of one call of the train function.
+
+    Attributes:
+        is_protected: the script has called `job.protect`.
+        has_loaders: it has protected a loader.
+        has_committed: a step was committed in this call.
+        set_up_s: see `events.WorkerRestored`.
+        pending: the sources of the protected batches that the loop has received in this step.
+        with_untrained_batch: those of the first two steps that have requested a further batch
+            before any backward pass.
+        mismatch: the ranks have found that their states differ. `check` raises an exception then.
+        optimizers: the protected optimizers.
+        rounds: is set if the script uses DiLoCo.
+        after_commit: functions without collectives, which are called after each commit.
+        between_steps: functions that all ranks call in this order between two steps.
+        before_last_step: functions that all ranks call in this order before the last step of an
+            epoch.
+        after_batches: functions that all ranks call in this order when the last step of an epoch is
+            held, because the code after it may save the model.
+    """
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.phase = StepPhase.BUILDING
+        self.set_up_s: float | None = None
+        self.is_protected = self.has_loaders = self.has_committed = False
+        self.pending: set[object] = set()
+        self.with_untrained_batch: set[int] = set()
+        self.mismatch: Mismatch | ConfigError | None = None
+        self.optimizers: Sequence[Optimizer] = ()
+        self.rounds: Rounds | None = None
+        self.after_commit: list[Callable[[], None]] = []
+        self.between_steps: list[Callable[[], None]] = []
+        self.before_last_step: list[Callable[[], None]] = []
+        self.after_batches: list[Callable[[], None]] = []
+        self.clock = StepClock(context.page, device, generation_context.world_size)
+        self.gradients = Gradients(
+            generation_context,
+            device,
+            exact=context.exact,
+            clock=self.clock,
+            before_sending=self.others_may_commit,
+        )
+        check = functools.partial(context.check, generation_context.generation)
+        self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
+        self.sections = Sections(context, generation_context, self.votes)
+        self._context, self._generation_context = context, generation_context
+        self._device, self._protected = device, context.protected
+        self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._has_prepared = False  # an optimizer was about to step since the last commit
+        self._may_name_gradients = generation_context.rank == generation_context.generation == 0
+        self._num_local_steps = 0  # steps in `no_sync()`
+        self._after_batches: Section | None = None  # in the phases HELD and AMENDING
+        self._connections = ConnectionWatch()
+        self._hooks: list[RemovableHandle] = []
+        self._patches = ExitStack()
+
+    def _move(self, phase: StepPhase) -> None:
+        assert phase in TRANSITIONS[self.phase], f"{self.phase.name} cannot become {phase.name}"
+        self.phase = phase
+
+    # ------------------------------------------------------------ questions
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are committed or held."""
+        is_early = not self.is_protected and self.phase is not StepPhase.ENDED
+        if is_early or self.phase is StepPhase.BUILDING:
+            return self._generation_context.resume_point.step
+        return self._context.step + (self.phase is StepPhase.HELD)
+
+    @property
+    def is_made(self) -> bool:
+        """Whether the step in progress is made, and neither committed nor held yet."""
+        if not self.is_protected or self.phase is StepPhase.HELD:
+            return False
+        if self.rounds is not None:
+            return self.rounds.is_over
+        return self._protected.stepped if self.optimizers else bool(self.pending)
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an optimizer has stepped for the newest global batch."""
+        return self.is_made or (self.rounds is not None and self.rounds.has_stepped)
+
+    @property
+    def is_after_batches(self) -> bool:
+        """Whether the script runs the code after the batches of an epoch."""
+        return self._after_batches is not None
+
+    @property
+    def has_lost_connection(self) -> bool:
+        """Whether a connection to another rank has ended in this generation."""
+        return not self._connections.are_open()
+
+    def check(self) -> None:
+        """Check that the generation still runs.
+
+        Raises:
+            Interrupted: it was aborted.
+            StaleGeneration: it has ended, and the script still uses its `Job`.
+            ConfigError: the verifier has found that the script makes the ranks differ.
+        """
+        generation = self._generation_context.generation
+        if self.phase is StepPhase.ENDED:
+            raise StaleGeneration(
+                f"this Job belongs to generation {generation}, which has ended: use the one that "
+                "the train function is given",
+                generation=generation,
+                rank=self._generation_context.rank,
+            )
+        if isinstance(self.mismatch, ConfigError):
+            raise self.mismatch
+        if self.mismatch is not None:
+            raise Interrupted(f"generation {generation} has ended")
+        self._context.check(generation)
+
+    def check_in_evaluation(self) -> None:
+        """Raise Interrupted like `check`, unless the job could then lose its state.
+
+        An evaluation may run between `optimizer.step()` and the request for the next training
+        batch, which commits the step. If there are no memory checkpoints, the rank completes this
+        evaluation, and is interrupted after the commit.
+        """
+        is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
+        if not is_uncommitted or self._protected.has_memory_checkpoints:
+            self.check()
+
+    def reached(self, point: str) -> None:
+        """Cause the faults that are to be injected at this point."""
+        self._context.injector.reached(point, self.step, self._protected)
+
+    # ------------------------------------------------------------ the beginning and the end
+
+    def watch(self, optimizers: Sequence[Optimizer]) -> None:
+        """Follow the steps of the optimizers. Call this before the state is restored.
+
+        These hooks must run before those of `Protected`, which mark the state as changed. If one of
+        these hooks is interrupted, the state is still that of the last commit.
+        """
+        self.is_protected, self.optimizers = True, optimizers
+        for optimizer in optimizers:
+            if self.rounds is None:
+                self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
+            else:
+                self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
+
+    def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
+        assert self.rounds is not None
+        self.rounds.has_stepped = True
+        self.gradients.flush(optimizer)
+
+    def begin(self, step: int) -> None:
+        """Begin to train, because the state of this step is restored."""
+        self._context.step = step
+        self._context.page.set_step(step)
+        self.votes.in_each_step |= self._protected.needs_votes
+        if (self.votes.in_each_step or self._context.exact) and self.rounds is None:
+            self._watch_scalers()
+        if not self.gradients.are_watched and self._generation_context.world_size > 1:
+            self._hook_foreign_exchange()
+        points = self._context.injector.points
+        for optimizer in self.optimizers:
+            if "optimizer" in points:
+                hook = optimizer.register_step_pre_hook(lambda *_: self.reached("optimizer"))
+                self._hooks.append(hook)
+            if "after-step" in points:
+                hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
+                self._hooks.append(hook)
+        self._context.client.call_at_abort(self._leave_step_early)
+        self._report_restored()
+
+    def _leave_step_early(self) -> None:
+        """End a step that cannot complete at its next module or gradient.
+
+        The control thread calls this at an abort, so a healthy step pays nothing for the checks.
+        """
+
+        def check(*_: Any) -> None:
+            # After an optimizer step, the rank would have no state. It goes on to the commit.
+            if not torch.compiler.is_compiling() and not self._protected.stepped:
+                self.check()
+
+        self._hooks.append(register_module_forward_pre_hook(check))
+        self.gradients.check_each(check)
+
+    def begin_call(self) -> None:
+        """Refuse a call after the end. The first call reports to the agent that the rank trains."""
+        if self.phase is StepPhase.ENDED:
+            self.check()
+        if self.phase is StepPhase.BUILDING:
+            self._report_restored()
+
+    def _report_restored(self) -> None:
+        if self.phase is StepPhase.BUILDING:  # else the script has read a batch before `protect`
+            self._move(StepPhase.STEPPING)
+        self._context.page.act(Activity.TRAINING)
+        generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
+        self._context.client.send(
+            ev.WorkerRestored(wire.SELF, generation, self.set_up_s, timeout_s)
+        )
+
+    def close(self) -> None:
+        """Remove all hooks, because the call of the train function is over."""
+        self._context.client.call_at_abort(None)
+        self.phase = StepPhase.ENDED
+        if self._after_batches is not None:
+            self._after_batches.leave()
+        self.gradients.detach()
+        self.votes.close()
+        self.clock.close()
+        self._patches.close()
+        for hook in self._hooks:
+            hook.remove()
+        self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
+        self.after_commit, self.between_steps, self.after_batches = [], [], []
+        self.before_last_step = []
+        self.sections.recurring.tasks.clear()
+        self.sections.after_section.clear()
+        self.pending.clear()
+
+    # ------------------------------------------------------------ in a step
+
+    def begin_step(self, source: object, *, ends_epoch: bool) -> None:
+        """Note that the loop receives a protected batch now."""
+        self.pending.add(source)
+        if self.rounds is not None:
+            self.rounds.begin_batch()
+        if ends_epoch and self.phase is StepPhase.STEPPING:
+            self._move(StepPhase.LAST_STEP)
+            for call in self.before_last_step:
+                call()
+
+    def take_back(self, source: object) -> None:
+        """Note that the script has only looked at its batch, and does not train on it."""
+        self.pending.discard(source)
+        if self.rounds is not None:
+            self.rounds.num_batches -= 1
+        if self.phase is StepPhase.LAST_STEP:
+            self._move(StepPhase.STEPPING)
+
+    def others_may_commit(self) -> None:
+        """Record the small state of this rank, because it lets other ranks commit the step now.
+
+        The other ranks have the gradients of this rank, or get the last of them now. If the ranks
+        vote, they cannot go on before the vote, which records the state instead. There, reading it
+        does not make the backward pass wait for the device.
+        """
+        if not self.votes.in_each_step:
+            self._keep_rank_state()
+
+    def _keep_rank_state(self) -> None:
+        if self.is_protected and self.phase is not StepPhase.HELD:
+            self._protected.rank_state.keep(self._context.step + 1)
+
+    def _hook_foreign_exchange(self) -> None:
+        """Call `others_may_commit` early enough if FSDP or the script exchanges the gradients.
+
+        Then it is not known when the other ranks have all gradients of a step and may commit it.
+        But they cannot have them before this rank has computed its first gradients. So the state is
+        recorded in each backward pass. It is recorded again after each optimizer step, because an
+        optimizer may draw random numbers, too.
+        """
+
+        def keep(*_: Any) -> None:
+            # The random number generator cannot be read while a CUDA graph is captured.
+            if not is_capturing(self._device):
+                self.others_may_commit()
+
+        for optimizer in self.optimizers:
+            self._hooks.append(optimizer.register_step_post_hook(keep))
+            params = [param for group in optimizer.param_groups for param in group["params"]]
+            trained = [param for param in params if param.requires_grad and param.is_leaf]
+            if trained:
+                self._hooks.append(trained[-1].register_post_accumulate_grad_hook(keep))
+
+    def _watch_scalers(self) -> None:
+        """Complete the gradients and vote also if a `GradScaler` skips the step of an optimizer.
+
+        Wrong gradients often cause such a skip. The commit would come too late, because the script
+        may change its state before that, for example an average of the weights.
+        """
+
+        def step(below: Any, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            result = below(scaler, optimizer, *args, **kwargs)
+            if optimizer in self.optimizers:
+                self.gradients.flush(optimizer)
+                self.votes.before_optimizer()
+            return result
+
+        patch(torch.amp.GradScaler, "step", around(step), until=self._patches)
+
+    def _before_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        """Prepare the step of a protected optimizer. This is a pre-hook of `optimizer.step()`.
+
+        A closure runs the backward pass. It is called here, because the gradients must be complete
+        on all ranks before any optimizer changes a parameter.
+
+        Returns:
+            New arguments for `optimizer.step()`; None to keep them.
+        """
+        closure = kwargs.get("closure") or next(iter(args[1:]), None)
+        if closure is None or isinstance(optimizer, torch.optim.LBFGS):
+            self._prepare_step(optimizer)
+            return None
+        with torch.enable_grad():
+            result = ClosureResult(closure(), type(optimizer).__name__)
+        self._prepare_step(optimizer)
+        return args[:1], {"closure": result}
+
+    def _prepare_step(self, optimizer: Optimizer) -> None:
+        """Make sure that all gradients of the step are complete and averaged."""
+        if is_capturing(self._device):
+            raise ConfigError(
+                "a CUDA graph would replay optimizer.step() without the job: capture only the "
+                "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
+            )
+        if self._context.step == 0 or self.is_after_batches:
+            self._count_uncommitted()
+        if not self.gradients.flush(optimizer):
+            # The script may have caught the error of an exchange. Only the abort shows this.
+            if self.gradients.are_watched and self.has_lost_connection:
+                self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
+            self.check()
+            self.others_may_commit()
+        self._notice_local_step()
+        if not self._has_prepared and not self.is_after_batches and self._pause_if_asked():
+            self.check()
+        self._has_prepared = True
+        self.votes.before_optimizer()
+
+    def _pause_if_asked(self) -> bool:
+        """Abort the generation if the agent has asked for a pause. Return whether it has."""
+        client, generation = self._context.client, self._generation_context.generation
+        if client.paused_generation != generation:
+            return False
+        if self._device.type != "cpu":  # the gradients of the other ranks may not be there yet
+            torch.accelerator.synchronize(self._device)
+        client.abort(generation)
+        return True
+
+    def _notice_local_step(self) -> None:
+        """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
+        if self.gradients.are_local and self._num_local_steps < 2:
+            self._protected.must_compare = True
+
+    def _count_uncommitted(self) -> None:
+        self._num_uncommitted += 1
+        if self._num_uncommitted <= MAX_UNCOMMITTED:
+            return
+        if self.is_after_batches:
+            raise ConfigError(
+                f"the optimizers made more than {MAX_UNCOMMITTED} steps after the batches of an "
+                "epoch, where no step is committed. Train in the loop over the protected loader"
+            )
+        raise ConfigError(
+            f"the optimizers made more than {MAX_UNCOMMITTED} steps before the first commit. Read "
+            "the training data from a protected job.loader() instead of a DataLoader, or call "
+            "job.commit() after each step"
+        )
+
+    # ------------------------------------------------------------ the end of a step
+
+    def end_round(self) -> None:
+        """With DiLoCo, make the step from the batches that the loop has received. Collective."""
+        if self.rounds is not None and self.rounds.num_batches:
+            self.check()
+            self.others_may_commit()
+            with self.clock.waiting():
+                self.rounds.end()
+
+    def end_step(self, *, always: bool = False) -> None:
+        """Commit the step in progress if it is made, or hold it if it is the last one of an epoch.
+
+        Args:
+            always: the step counts as made, even if no optimizer has stepped.
+
+        Raises:
+            Interrupted: the generation was aborted.
+        """
+        self.begin_call()
+        if (always or self.is_made) and not self.is_after_batches:
+            if self.phase is StepPhase.LAST_STEP:
+                self._hold()
+            else:
+                self._close_step()
+                self._commit()
+        self.check()
+
+    def extend_step(self, *, ends_epoch: bool) -> None:
+        """Let the step go on with another batch, because no optimizer has stepped for the last one.
+
+        The script has left this batch out, or accumulates its gradients by hand.
+        """
+        self.pending.clear()
+        self._context.page.progress()
+        if self.phase is StepPhase.LAST_STEP:
+            self._move(StepPhase.STEPPING)
+        if self.step < 2 and not self._protected.has_gradients():
+            self.with_untrained_batch.add(self.step)
+        if ends_epoch and self._may_name_gradients and self._protected.has_gradients():
+            self._may_name_gradients = False
+            say(
+                "an epoch ends with gradients that no optimizer has used. If the next step needs "
+                "them, a fault there loses them: call optimizer.step() after the last batch, too"
+            )
+
+    def run_between_steps(self) -> None:
+        """Do what all ranks do together between two steps, or after the batches of an epoch."""
+        if self.phase is StepPhase.AMENDING:
+            return
+        for call in self.after_batches if self.phase is StepPhase.HELD else self.between_steps:
+            call()
+
+    def go_on(self) -> None:
+        """Do the work between two steps, because the script turns to its next batch."""
+        self.run_between_steps()
+        if self.is_protected and not self.is_after_batches:
+            self.reached("batch")
+
+    @contextmanager
+    def section(self, name: str, timeout_s: float | None) -> Iterator[None]:
+        """Run the body of `with job.section(...)`."""
+        if self.rounds is not None:
+            self.rounds.refuse_within("job.section()")
+        self.end_step()
+        # The code before and after the batches runs again after a fault, with its sections.
+        with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
+            yield
+
+    def compare_ranks(self) -> None:
+        """Find out which small values and which tensors differ between the ranks. Collective."""
+        self._protected.compare_tensors(has_ddp=self.gradients.has_ddp)
+        self._protected.compare_ranks()
+
+    def _close_step(self) -> None:
+        """End the work on the batch."""
+        self._notice_local_step()  # a gradient scaler may have skipped the step on this rank alone
+        self._num_local_steps += self.gradients.are_local
+        self.gradients.settle()
+        if self.rounds is not None:
+            self.rounds.is_over = self.rounds.has_stepped = False
+        self.pending.clear()
+        self.clock.commit(self._context.step + 1)
+
+    def _commit(self) -> None:
+        context, step = self._context, self._context.step + 1
+        is_held = self.phase is StepPhase.HELD
+        if (step == 1 or self._protected.must_compare) and not is_held:
+            # The ranks do not know yet which of their values differ, so no rank may stay behind.
+            self.votes.before_optimizer()
+            self._protected.rank_state.keep(step, is_complete=True)
+            self.compare_ranks()
+        with self.votes.committing():
+            self._protected.commit(step, is_wary=is_held)
+        if is_held:
+            self._move(StepPhase.STEPPING)
+        # If an error has interrupted a section, the script has handled it.
+        context.step, context.interrupted_section_step = step, -1
+        context.page.commit(step)
+        self._num_uncommitted, self._has_prepared = 0, False
+        self._connections.update()
+        if not self.has_committed or step == self._generation_context.resume_point.report_step:
+            generation = self._generation_context.generation
+            context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
+        if not self.has_committed:
+            self.has_committed = True
+            if self._generation_context.local_rank == 0:
+                context.client.send(wire.Imported(*imports.report()))
+        for call in self.after_commit:
+            call()
+        if not self.optimizers or self.rounds is not None:  # `_prepare_step` never runs
+            self._pause_if_asked()
+
+    # ------------------------------------------------------------ epochs
+
+    def begin_epoch(self) -> None:
+        """Handle the beginning of the code before the batches of an epoch."""
+        self._move(StepPhase.BEFORE_BATCHES)
+
+    def begin_batches(self) -> None:
+        """Handle the end of the code before the batches."""
+        self._move(StepPhase.STEPPING)
+
+    def end_batches(self) -> None:
+        """Handle the beginning of the code after the batches. A second call does nothing."""
+        if self.is_after_batches:
+            return
+        self.end_round()
+        if self.is_made:
+            self._hold()
+            return
+        self._move(StepPhase.AMENDING)
+        self.pending.clear()
+        self._after_batches = self.sections.begin(AFTER_BATCHES)
+
+    def _hold(self) -> None:
+        """Keep the step that is made from being committed before the end of the epoch."""
+        try:
+            self.votes.before_optimizer()  # if no optimizer has stepped
+            self._close_step()
+        finally:
+            self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
+            self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)
+        self._protected.hold_step()
+
+    def end_epoch(self, advance: Callable[[], None]) -> None:
+        """Wait until every rank has run the code after the batches, and commit its changes.
+
+        Args:
+            advance: moves the protected position in the data to the next epoch.
+        """
+        self.end_batches()
+        section, self._context.client.is_interruptible = self._after_batches, False
+        assert section is not None
+        self.check()
+        is_held = self.phase is StepPhase.HELD
+        if is_held:  # other ranks commit the step as soon as this rank has voted
+            self._protected.rank_state.keep(self.step, is_complete=True)
+        self.votes.wait_for_all()
+        self.compare_ranks()
+        self.pending.clear()  # `zip` may have taken a further batch of a longer loader
+        advance()
+        self._after_batches = None
+        if is_held:
+            section.leave()
+            self._commit()
+        else:
+            section.end(keeps_random=True)
+            self._move(StepPhase.STEPPING)
+
+
+class ClosureResult:
+    """Replaces a closure that has already run, and returns its loss. It is falsy, so that later
+    hooks do not treat it as a closure."""
+
+    def __init__(self, loss: Any, optimizer: str) -> None:
+        self._loss, self._optimizer, self._was_called = loss, optimizer, False
+
+    def __call__(self) -> Any:
+        if self._was_called:
+            raise ConfigError(
+                f"{self._optimizer} calls its closure several times in a step, which is not "
+                "supported in a train function: use another optimizer"
+            )
+        self._was_called = True
+        return self._loss
+
+    def __bool__(self) -> bool:
+        return False

@@ -1,0 +1,244 @@
+"""The job that a script gets in the run "with plain torch" of `resilient check`.
+
+It turns the script back into what it was before its conversion. The loader is torch's DataLoader
+with a DistributedSampler, DDP and the frameworks are untouched, and nothing is copied or restored.
+`Job` describes the methods.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
+from inspect import signature
+from typing import Any
+
+import msgspec
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader, DistributedSampler
+
+from resilient.checks.recorder import Recorder, simplify_layers
+from resilient.data.loader import arguments_of
+from resilient.data.prefetch import Prefetcher, WithPrefetcher
+from resilient.data.sampling import Shuffler
+from resilient.devices import groups
+from resilient.frameworks import accelerate, fabric
+from resilient.loop.epochs import AlreadyReturned
+from resilient.patches import patch
+from resilient.protocol.check_records import TRIAL_SEED, Trial
+from resilient.setup.build import modules_in
+from resilient.state.gather import gather
+from resilient.state.small.rng import RandomState, seed_rank
+from resilient.torch_private import ddp
+
+
+def divert(trial: Trial, function: Callable[[Any], object], init_process_group: bool) -> None:
+    """Prepare this process for its trial. For plain torch, call the train function and exit."""
+    if trial.is_simplified:
+        simplify_layers()
+    if not trial.is_plain:
+        return
+    job = PlainJob(trial)
+    if trial.is_seeded:
+        seed_rank(TRIAL_SEED, job.rank)
+    accelerate.begin_generation(job.device)
+    if init_process_group:
+        groups.join_from_environment(job.device)
+    with groups.made_already() if init_process_group else nullcontext(), suppress(AlreadyReturned):
+        accelerate.renew_arguments()
+        function(job)
+    if dist.is_initialized():
+        dist.barrier()
+        dist.destroy_process_group()
+    sys.exit(0)
+
+
+class PlainJob:
+    """Has the attributes of `Job` that make sense without `parallel=`."""
+
+    def __init__(self, trial: Trial) -> None:
+        self.rank, self.local_rank = int(os.environ["RANK"]), int(os.environ["LOCAL_RANK"])
+        self.world_size = self.first_world_size = int(os.environ["WORLD_SIZE"])
+        self.device = groups.pick_device(self.local_rank)
+        self.step = self.generation = 0
+        self.is_rehearsal = False
+        self._trial, self._is_made, self._num_records = trial, False, 0
+        self._epoch, self._max_steps = -1, sys.maxsize
+        self._samplers: list[Any] = []
+        self._tasks: list[tuple[int, Callable[[], object]]] = []
+
+    @property
+    def mesh(self) -> Any:
+        return init_device_mesh(self.device.type, (self.world_size,), mesh_dim_names=("dp",))
+
+    data_mesh = mesh
+
+    def build(self, factory: Callable[[], Any]) -> Any:
+        result = factory()
+        for module in modules_in(result):
+            module.to(self.device)
+        return result
+
+    def loader(
+        self,
+        dataset: Any,
+        batch_size: int | None = 1,
+        shuffle: bool = False,
+        *,
+        accumulate: int = 1,
+        seed: int = 0,
+        **options: Any,
+    ) -> DataLoader:
+        if (prefetcher := Prefetcher.find(dataset)) is not None:
+            dataset = prefetcher.plain
+        if isinstance(dataset, DataLoader):
+            dataset, batch_size, options = arguments_of(dataset)
+        known = signature(DataLoader.__init__).parameters
+        options = {name: its for name, its in options.items() if name in known}
+        state = sys.modules.get("accelerate.state")
+        name = "sampler" if options.get("batch_sampler") is None else "batch_sampler"
+        if state is not None and state.is_initialized():  # `Accelerator.prepare` divides the data
+            options["shuffle"] = shuffle
+        elif (sampler := options.get(name)) is None:
+            options[name] = DistributedSampler(dataset, shuffle=shuffle, seed=seed)
+            self._samplers.append(options[name])
+        elif Shuffler(sampler, None, dataset).is_whole:
+            options[name] = DividedSampler(sampler)
+        loader: Any = PlainLoader(dataset, batch_size, **options)
+        loader.accumulate, loader.first_world_size = accumulate, self.world_size
+        loader.prefetcher = prefetcher
+        return loader
+
+    def epochs(self, num_epochs: int | None = None, *, max_steps: int | None = None) -> Any:
+        self._max_steps = sys.maxsize if max_steps is None else max_steps
+        for epoch in itertools.islice(itertools.count(), self._epoch + 1, num_epochs):
+            self.commit()
+            if self.step >= self._max_steps:
+                return
+            self._epoch = epoch
+            for sampler in self._samplers:
+                sampler.set_epoch(epoch)
+            yield epoch
+
+    def protect(self, **objects: Any) -> None:
+        for name, wrapped in objects.items():
+            value = fabric.unwrap(wrapped)
+            if isinstance(value, DataLoader):
+                if value is not wrapped and value.sampler in self._samplers:
+                    value.sampler.seed = value.sampler.seed or fabric.global_seed()  # type: ignore[attr-defined]
+                self._follow(value)
+            is_prepared = type(value).__name__ == "AcceleratedOptimizer"
+            objects[name] = value.optimizer if is_prepared else ddp.unwrap(value)
+        recorder = Recorder(self._trial, objects, f"0-{self.rank}", self._count)
+        recorder.begin(0, self.world_size, is_exact=False, has_mesh=False)
+        for optimizer in recorder.optimizers:
+            optimizer.register_step_post_hook(self._end_if_done)
+
+    def _count(self) -> int:
+        self._is_made, self._num_records = True, self._num_records + 1
+        return self._num_records
+
+    def _end_if_done(self, *_: Any) -> None:
+        if self._num_records >= self._trial.num_steps:
+            raise AlreadyReturned
+
+    def _follow(self, loader: Any) -> None:
+        """Count the steps in the loop over a loader, which Accelerate may have created."""
+
+        def batches(its: Any) -> Iterator[Any]:
+            for batch in iterate(its):
+                yield batch
+                if its is loader:
+                    self.commit()
+                    if self.step >= self._max_steps:
+                        return
+
+        iterate = patch(type(loader), "__iter__", lambda _: batches)
+
+    def adapt(self, trainer: Any, **objects: Any) -> None:
+        def protect(*_: Any) -> None:  # the trainer has created its optimizers by now
+            if not self._num_records and not found:
+                if hasattr(trainer, "fit_loop"):
+                    found.update({f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)})
+                    self.protect(model=trainer.lightning_module, **found, **objects)
+                else:
+                    found.update(optimizer=trainer.optimizer)
+                    self.protect(model=trainer.model_wrapped, **found, **objects)
+
+        found: dict[str, Any] = {}
+        register_optimizer_step_pre_hook(protect)
+
+    def commit(self) -> None:
+        if self._is_made:
+            self.step, self._is_made = self.step + 1, False
+            for num_steps, call in self._tasks:
+                if self.step % num_steps == 0:
+                    with self.section(""):
+                        call()
+
+    def skip(self) -> None:
+        self._is_made = True
+        self.commit()
+
+    def log(self, **values: Any) -> None:
+        pass
+
+    def stop_requested(self) -> bool:
+        return False
+
+    def stop(self) -> None:
+        sys.exit(os.EX_TEMPFAIL)
+
+    @contextmanager
+    def section(self, name: str, timeout_s: float | None = None) -> Iterator[None]:
+        self.commit()
+        generators = RandomState()
+        before = generators.read()
+        yield
+        generators.write(before)
+
+    def every(self, num_steps: int, call: Callable[[], object], **_: Any) -> None:
+        self._tasks.append((num_steps, call))
+
+
+class DividedSampler:
+    """Gives the ranks the items of a sampler in turns, as `DistributedSampler` does."""
+
+    def __init__(self, sampler: Any) -> None:
+        self._sampler = sampler
+
+    def __len__(self) -> int:
+        return -(-len(self._sampler) // dist.get_world_size())
+
+    def __iter__(self) -> Iterator[Any]:
+        own = msgspec.msgpack.encode(list(self._sampler), enc_hook=lambda its: its.tolist())
+        items = msgspec.msgpack.decode(gather(own, None)[0])  # a random order is that of rank 0
+        places: Iterable[int] = DistributedSampler(items, shuffle=False)
+        yield from (items[place] for place in places)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+
+class PlainLoader(WithPrefetcher, DataLoader):
+    """Torch's DataLoader, with the attributes that a script may read from `job.loader`."""
+
+    accumulate = 1
+    num_done, batch_weight, step_due, is_at_end = 0, 0, True, False
+
+    def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        batches: Iterator[Any] = super().__iter__()
+        if self.prefetcher is not None:
+            batches = self.prefetcher.over(batches, len(self))
+        for number, batch in enumerate(batches, 1):
+            self.is_at_end = number == len(self)
+            self.step_due = self.is_at_end or number % self.accumulate == 0
+            size = self.batch_size or 1
+            self.batch_weight = min(size, len(self.sampler) - (number - 1) * size)  # type: ignore[arg-type]
+            yield batch
+            self.num_done = number if self.step_due else self.num_done
+        self.num_done = 0

@@ -1,0 +1,1068 @@
+"""The decorator `@resilient.train`, which calls the train function once in each generation.
+
+A worker process lives longer than a generation, and keeps its imports, its data and its state. Only
+the call of the train function and the process groups end with the generation.
+
+After a fault, a worker first reports to its agent. While the agent decides, the worker destroys the
+old process groups. Then it waits for the next order. This keeps the recovery short.
+"""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import builtins
+import copy
+import dataclasses
+import dis
+import functools
+import inspect
+import logging
+import os
+import re
+import sys
+import traceback
+import types
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import nullcontext, suppress
+from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
+
+import torch
+
+from resilient import imports
+from resilient.devices import groups, nccl, timeouts
+from resilient.devices.device import free_memory, harm_of
+from resilient.devices.generation import GenerationContext
+from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.frameworks import accelerate
+from resilient.loop import sections
+from resilient.loop.call import TrainCall
+from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.diloco import DiLoCo
+from resilient.loop.epochs import AlreadyReturned
+from resilient.loop.injector import Injector
+from resilient.loop.job import Job
+from resilient.loop.metrics import MetricsLog
+from resilient.process import failure, heap, idle_rank_transfer, new_process, preamble, unseeded
+from resilient.process.agent_client import AgentClient
+from resilient.process.rehearsal import rehearse
+from resilient.process.watcher import Watcher
+from resilient.process_title import set_process_title, title_of_rank
+from resilient.protocol import events as ev
+from resilient.protocol import startup, wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.check_records import read_trial
+from resilient.protocol.mesh.layout import MeshLayout, choose
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
+    DEVICE_LOST_EXIT_CODE,
+    ErrorInfo,
+    Harm,
+    Mismatch,
+    ResumeKind,
+    ResumePoint,
+    StateCopy,
+)
+from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_test import NETWORK_PREFIXES
+from resilient.protocol.page import Page
+from resilient.protocol.peer_page import RecordSender
+from resilient.setup import starts
+from resilient.state.objects import fills
+from resilient.state.objects.marks import ATOMS
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.checkpoint_reader import step_to_resume
+from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.protect import Protected, disk_module
+from resilient.state.small.rank_state import by_sections, record_of
+from resilient.stderr import say, write
+from resilient.torch_private import gloo
+from resilient.torch_private.names import FILLS
+from resilient.torch_private.tensors import deterministic_kernels
+
+WRITER_WAIT_S = 30.0
+"""How long the search for the newest checkpoint waits for one that is being written."""
+MAX_OPTION_ITEMS = 100_000
+"""A larger container is no option, but data. `_FirstValues` does not copy it."""
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@overload
+def train(fn: Callable[Concatenate[Job, P], R]) -> Callable[P, R]: ...
+
+
+@overload
+def train(
+    fn: None = None,
+    *,
+    exact: bool = False,
+    parallel: Parallel | None = None,
+    diloco: DiLoCo | None = None,
+    init_process_group: bool = True,
+) -> Callable[[Callable[Concatenate[Job, P], R]], Callable[P, R]]: ...
+
+
+def train(
+    fn: Any = None,
+    *,
+    exact: bool = False,
+    parallel: Parallel | None = None,
+    diloco: DiLoCo | None = None,
+    init_process_group: bool = True,
+) -> Any:
+    """Decorate the train function of a script, so that the training continues after a fault.
+
+    The first parameter of the function is the `resilient.Job`. The script calls the function once,
+    without this argument:
+
+        @resilient.train
+        def main(job):
+            ...
+
+        main()
+
+    The call returns when the function has returned on every rank. Its return value is that of the
+    function on this rank. After a fault, the surviving processes call the function again. So
+    everything that the function does outside of training steps, such as opening files and printing,
+    happens again.
+
+    Args:
+        fn: train function.
+        exact: whether losses and parameters are bit for bit those of a run without faults, for any
+            number of ranks. The page on exactness explains what this requires, and what it costs.
+        parallel: sizes of tensor, pipeline and data parallelism that the model supports. `job.mesh`
+            has one of these combinations, which depends on the number of ranks.
+        diloco: lets the nodes exchange their parameters only after each round of many steps.
+        init_process_group: whether the process group exists when the function is called. If False,
+            the function creates its process groups itself.
+    """
+    options = {"exact": exact, "parallel": parallel, "init_process_group": init_process_group}
+    if fn is None:
+        return functools.partial(train, diloco=diloco, **options)
+
+    calls: list[None] = []
+
+    @functools.wraps(fn)
+    def main(*args: Any, **kwargs: Any) -> Any:
+        calls.append(None)
+        preamble.end()
+        imports.script_packages.add(fn.__module__.partition(".")[0])
+        if (trial := read_trial()) is not None and diloco is None:
+            from resilient.process import plain_job  # it imports the slow compiler of torch
+
+            plain_job.divert(trial, lambda job: fn(job, *args, **kwargs), init_process_group)
+        result = None
+        first = _FirstValues(fn, (*args, *kwargs.values()))
+
+        def function(call: TrainCall) -> None:
+            nonlocal result
+            result = None  # free the value of an earlier call
+            first.write()
+            call.before_protect = first.restore_handlers
+            call.use_diloco(diloco)
+            pid = os.getpid()
+            with groups.made_already() if init_process_group else nullcontext():
+                try:
+                    accelerate.renew_arguments()
+                    with suppress(AlreadyReturned):
+                        result = fn(Job(call), *args, **kwargs)
+                    call.context.has_result = result is not None
+                except BaseException as error:
+                    if os.getpid() != pid:
+                        _exit_forked_child(error)
+                    if not isinstance(error, SystemExit):
+                        raise
+                    frames = traceback.extract_tb(error.__traceback__)
+                    advice = "Use `return` to end the function, or raise an exception"
+                    if failure.exit_code_of(error):
+                        advice = "The job ends with this exit code"
+                    if frames and frames[-1].filename == argparse.__file__:
+                        advice = "Parse the arguments before you call the train function"
+                    raise ConfigError(
+                        f"the train function called sys.exit({error.code!r}). {advice}"
+                    ).with_traceback(error.__traceback__) from None
+                finally:
+                    call.context.client.is_interruptible = False
+            if os.getpid() != pid:
+                _exit_forked_child(SystemExit())
+
+        try:
+            try:
+                _check_options(exact, parallel, init_process_group)
+                _check_diloco(diloco, exact, parallel, init_process_group)
+                _check_arguments(fn, args, kwargs)
+            except ConfigError as mistake:
+                # Raise it in a generation, so that the agent prints it once for all ranks.
+                _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
+            with deterministic_kernels() if exact else nullcontext():
+                _run(function, init_process_group, exact, parallel)
+        except ConfigError as error:
+            # The user has to correct the script, so one line is more useful than a traceback.
+            frame = failure.describe(error).frame
+            say(f"{frame + ': ' if frame else ''}{error}")
+            raise SystemExit(failure.exit_code_of(error.__context__) or 2) from None
+        except BaseException as error:
+            failure.strip_own_frames(error)
+            raise
+        if trial is not None:
+            sys.exit(0)  # the rest of the script expects a trained model
+        return result
+
+    if fn.__module__ == "__main__":
+        atexit.register(_warn_if_not_called, fn, calls)
+    return main
+
+
+class _FirstValues:
+    """The first values of the global variables and options that a train function may change.
+
+    Each call of the function must begin with these values. Otherwise a line such as
+    `args.batch_size //= world_size` would take effect again after each fault. Options are the
+    attributes of an `argparse.Namespace` or of a dataclass.
+
+    The function may also have replaced `print`, `sys.stdout`, `sys.stderr`, the working directory
+    and the log handlers. Often only rank 0 prints, and this process can have another rank now.
+    """
+
+    def __init__(self, fn: Callable[..., Any], arguments: Iterable[Any]) -> None:
+        variables = getattr(fn, "__globals__", {})
+        instructions = dis.get_instructions(fn.__code__) if variables else ()
+        names = {its.argval for its in instructions if its.opname == "STORE_GLOBAL"}
+        given = {name: variables[name] for name in names if name in variables}
+        self._places = [(variables, _plain_values(given))]
+        for value in {id(value): value for value in (*variables.values(), *arguments)}.values():
+            is_options = isinstance(value, (argparse.Namespace, types.SimpleNamespace))
+            if is_options or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
+                attributes = getattr(value, "__dict__", {})
+                self._places.append((attributes, _plain_values(attributes)))
+        self._output = builtins.print, sys.stdout, sys.stderr
+        self._directory = ""
+        with suppress(OSError):  # the directory may have been deleted
+            self._directory = os.getcwd()
+        self._log_level = logging.root.manager.disable
+        self._handlers = _log_handlers()
+        self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
+
+    def restore_handlers(self) -> None:
+        """Put back the log handlers that this call has not created again, because the code that
+        creates them runs only once in a process."""
+        new = [(pair[0], repr(pair[1])) for pair in _log_handlers() if pair not in self._handlers]
+        for logger, handler in reversed(self._removed_handlers):
+            if (logger, repr(handler)) in new:
+                new.remove((logger, repr(handler)))
+            else:
+                logger.addHandler(handler)
+        self._removed_handlers = []
+
+    def write(self) -> None:
+        """Set the variables and options to their first values."""
+        for place, values in self._places:
+            place.update(_plain_values(values))
+        builtins.print, sys.stdout, sys.stderr = self._output
+        with suppress(OSError):
+            os.chdir(self._directory)
+        logging.disable(self._log_level)
+        for logger, handler in _log_handlers():
+            if (logger, handler) not in self._handlers:
+                logger.removeHandler(handler)
+                self._removed_handlers.append((logger, handler))
+
+
+def _log_handlers() -> list[tuple[logging.Logger, logging.Handler]]:
+    """Return all log handlers, each with its logger."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    return [
+        (logger, handler)
+        for logger in loggers
+        if isinstance(logger, logging.Logger)
+        for handler in logger.handlers
+    ]
+
+
+def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that are numbers, strings, or containers of these. Copy the containers."""
+    return {name: copy.deepcopy(value) for name, value in values.items() if _is_plain(value)}
+
+
+def _is_plain(value: Any, depth: int = 8) -> bool:
+    items = value.values() if type(value) is dict else value
+    if type(value) in (list, tuple, set, dict) and depth and len(value) <= MAX_OPTION_ITEMS:
+        return all(_is_plain(item, depth - 1) for item in items)
+    return type(value) in ATOMS
+
+
+def _exit_forked_child(error: BaseException) -> NoReturn:
+    """End a child of `os.fork()` that has left the train function.
+
+    The child must not report to the agent as if it were the rank. It also must not finalize the
+    interpreter, because the destructor of a process group would wait for threads of the parent.
+    """
+    status = 1
+    try:
+        if not isinstance(error, SystemExit):
+            failure.strip_own_frames(error)
+            write("".join(traceback.format_exception(error)).rstrip())
+        elif isinstance(error.code, int | None):
+            status = error.code or 0
+        else:
+            write(str(error.code))
+        sys.stdout.flush()
+    finally:
+        os._exit(status)
+
+
+def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
+    """Warn at exit if the script never calls the train function."""
+    path = fn.__code__.co_filename
+    if calls or os.environ.get("RANK", "0") != "0" or not os.path.isfile(path):
+        return
+    with open(path, errors="replace") as file:
+        num_uses = len(re.findall(rf"\b{fn.__name__}\b", file.read()))
+    if num_uses < 2:
+        say(
+            f"{path}:{fn.__code__.co_firstlineno}: the train function {fn.__name__}() "
+            f"is never called: add `{fn.__name__}()` at the end of the script"
+        )
+
+
+def _raise_at(mistake: ConfigError, frame: types.FrameType, call: TrainCall) -> NoReturn:
+    """Raise the error as if it came from the current line of the frame."""
+    call.steps.votes.wait_for_all()  # a rank that still connects would print errors of torch
+    raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
+
+
+def _check_arguments(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    try:
+        inspect.signature(fn).bind(None, *args, **kwargs)
+    except TypeError as error:
+        raise ConfigError(
+            f"{fn.__name__}() cannot be called ({error}): its first parameter is the job, "
+            f"as in `def {fn.__name__}(job):`"
+        ) from None
+
+
+def _check_options(exact: bool, parallel: Parallel | None, init_process_group: bool) -> None:
+    if parallel is None:
+        return
+    if not isinstance(parallel, Parallel):
+        raise ConfigError(
+            f"parallel={parallel!r} must be a resilient.Parallel, as in "
+            "parallel=resilient.Parallel(tensor=(2, 1))"
+        )
+    if exact:
+        raise ConfigError(
+            "exact=True does not support parallel=, because the results would depend on the "
+            "size of the mesh: remove one of them"
+        )
+    if startup.read_settings().verify_every:
+        raise ConfigError("--verify-every does not support parallel=: remove the option")
+    if not init_process_group:
+        raise ConfigError("parallel= does not support init_process_group=False: remove it")
+
+
+def _check_diloco(
+    diloco: DiLoCo | None, exact: bool, parallel: Parallel | None, init_process_group: bool
+) -> None:
+    if diloco is None:
+        return
+    if not isinstance(diloco, DiLoCo):
+        raise ConfigError(f"write diloco=resilient.DiLoCo(inner_steps=100), and not {diloco!r}")
+    if exact or parallel is not None or not init_process_group:
+        raise ConfigError("diloco= does not support the other arguments of @resilient.train")
+    if startup.read_settings().verify_every or read_trial() is not None:
+        raise ConfigError(
+            "--verify-every and `resilient check` compare the ranks, which differ with diloco=: "
+            "remove this argument to use them"
+        )
+
+
+_was_called = False
+"""The train function of this process was called under an agent, which is possible only once."""
+
+
+def _run(
+    function: Callable[[TrainCall], None],
+    init_process_group: bool,
+    exact: bool,
+    parallel: Parallel | None,
+) -> None:
+    """Run the train function until the job ends, or only once if there is no agent."""
+    global _was_called
+    is_ready = bool(_waited)
+    client = _waited.pop() if is_ready else AgentClient.from_environment()
+    if client is None:
+        if _was_called:
+            raise ConfigError(
+                "a job can call only one train function, and only once. To train several models, "
+                "for example in a cross-validation, start resilient-run once for each of them"
+            )
+        _run_alone(function, init_process_group, exact, parallel)
+        return
+    _was_called = True
+    worker = _Worker(client, function, init_process_group, exact, parallel)
+    try:
+        worker.run(is_ready=is_ready)
+    finally:
+        client.restore_signals()
+
+
+# ---------------------------------------------------------------- without an agent
+
+
+def _run_alone(
+    function: Callable[[TrainCall], None],
+    init_process_group: bool,
+    exact: bool,
+    parallel: Parallel | None,
+) -> None:
+    """Run the train function in a process that `resilient-run` has not started."""
+    rank = int(os.environ.get("RANK", "0"))
+    world_size = int(os.environ.get("WORLD_SIZE", "1")) if "RANK" in os.environ else 1
+    local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+    if "RANK" not in os.environ and int(os.environ.get("SLURM_STEP_NUM_TASKS", "1")) > 1:
+        raise ConfigError(
+            "srun has started several tasks, and each would train a model of its own. Write "
+            "`srun --ntasks-per-node=1 resilient-run --nproc-per-node N` in place of `srun python`"
+        )
+    if "RANK" in os.environ and rank == 0:
+        say(
+            "launched without resilient-run: this trains as usual, but a fault ends the "
+            "job instead of being recovered"
+        )
+    client = NoAgent()
+    mesh = _mesh_without_agent(parallel, world_size)
+    context = ProcessContext(
+        client,
+        _state(client.page, exact, parallel),
+        Injector(None),
+        first_world_size=world_size if mesh is None else mesh[1],
+        exact=exact,
+        parallel=parallel,
+    )
+    device = groups.pick_device(local_rank)
+    if init_process_group and "RANK" in os.environ:
+        groups.join_from_environment(device)
+    elif init_process_group:
+        groups.join_alone(device)
+    generation_context = GenerationContext(
+        0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh
+    )
+    call = TrainCall(context, generation_context, device)
+    try:
+        function(call)
+        call.finish()
+    except BaseException:
+        call.close()
+        with suppress(DeviceFault):  # the error of the train function is more useful
+            groups.leave()
+        raise
+    call.close()
+    groups.leave(orderly=True)
+
+
+def _mesh_without_agent(parallel: Parallel | None, world_size: int) -> tuple[int, int, int] | None:
+    """Return the mesh for all ranks of a job without an agent.
+
+    Raises:
+        ConfigError: the mesh has no place for some ranks. Without an agent, they cannot wait.
+    """
+    if parallel is None:
+        return None
+    found = choose(parallel, {"": range(world_size)})
+    if not isinstance(found, MeshLayout):
+        raise ConfigError(found.reason)
+    if found.idle:
+        raise ConfigError(
+            f"the mesh pp={found.pp} x dp={found.dp} x tp={found.tp} leaves {len(found.idle)} of "
+            f"{world_size} ranks idle: use {found.world_size} ranks, or resilient-run"
+        )
+    return found.mesh
+
+
+def _state(
+    page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
+) -> Protected:
+    """Create the object that holds the training state of this process."""
+    settings, checkpoints = startup.read_settings(), None
+    if client is not None and settings.memory_path:
+        every = AUTOMATIC if settings.memory_every is None else settings.memory_every
+        persists = bool(settings.checkpoints and settings.checkpoints.every)
+        try:
+            memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
+            checkpoints = MemoryCheckpoints(
+                memory, every, say, client.is_aborting, persists=persists
+            )
+        except OSError as error:  # a security policy may hide the files of the agent
+            if parallel is not None and parallel.copy_every != 0:
+                say(f"shards are not copied, because the node's memory cannot be opened: {error}")
+    return Protected(
+        page,
+        note=say,
+        derived_random=exact,
+        memory_checkpoints=checkpoints,
+        verify_every=settings.verify_every,
+    )
+
+
+# ---------------------------------------------------------------- with an agent
+
+
+_waited: list[AgentClient] = []
+"""The connection to the agent, from the end of `wait_for_rank` to the train function."""
+
+
+def wait_for_rank() -> None:
+    """Wait in the preamble until the agent names a generation, and set its variables.
+
+    The train function then finds the order to enter this generation. If the job ends before that,
+    so does this process.
+    """
+    client = AgentClient.from_environment()
+    assert client is not None
+    start = _Worker(client, lambda call: None, True, False, None).wait_for_start()
+    # The rest of the preamble may fork, and may install its own handlers.
+    client.page.act(Activity.STARTING)
+    client.stop()
+    client.restore_signals()
+    os.environ.update(start.environment)
+    set_process_title(title_of_rank(start.rank))
+    _waited.append(client)
+
+
+class _Worker:
+    """The training thread of a process that has an agent. It carries out the agent's orders."""
+
+    def __init__(
+        self,
+        client: AgentClient,
+        function: Callable[[TrainCall], None],
+        init_process_group: bool,
+        exact: bool,
+        parallel: Parallel | None,
+    ) -> None:
+        self._client = client
+        self._function = function
+        self._init_process_group = init_process_group
+        settings = startup.read_settings()
+        self._context = ProcessContext(
+            client,
+            _state(client.page, exact, parallel, client),
+            Injector(client.page, client.wait_abort),
+            settings.checkpoints,
+            exact=exact,
+            parallel=parallel,
+            trial=read_trial(),
+            metrics=MetricsLog(settings.metrics_directory, say),
+            node_directory=os.path.dirname(client.handover.directory),
+        )
+        # The error that the train function has raised in the newest generation, unless an abort or
+        # a failed collective has caused it.
+        self._error: BaseException | None = None
+        self._can_start_again = bool(client.handover.directory)
+        # A call of the train function has come to `job.protect`, or only an abort prevented this.
+        self._has_entered = False
+        self._rank = -1  # in the newest generation
+        self._unseeded = unseeded.find()
+        self._watcher: Watcher  # set by `run`
+
+    def run(self, *, is_ready: bool) -> None:
+        """Carry out the orders of the agent until the job ends.
+
+        Args:
+            is_ready: the agent already counts this worker as ready.
+
+        Raises:
+            SystemExit: the job has failed, or it was drained.
+            BaseException: the error of the train function that has ended the job.
+        """
+        client, checkpoints = self._client, self._context.checkpoints
+        taken_over = new_process.continue_order(self._client.handover.state_file, self._context)
+        gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
+        gloo.freeze_gc_in_forked_children()
+        fills.try_out()
+        self._watcher = Watcher(client.page)
+        timeouts.note_default_group()
+        self._open(reports=taken_over is None and not is_ready)
+        if taken_over is not None:
+            self._enter(*taken_over)
+        while True:
+            order, predecessor = self._next_order()
+            if isinstance(order, wire.Start):
+                self._enter(order, predecessor)
+            elif isinstance(order, wire.Import):
+                imports.import_all(order.modules, stop=client.has_order)
+                if order.rehearsal and not self._has_entered and not client.has_order():
+                    self._has_entered, exact = True, self._context.exact
+                    state = functools.partial(_state, exact=exact, parallel=None)
+                    rehearse(self._function, order.rehearsal, client.has_order, state, exact)
+            else:
+                client.page.act(Activity.STARTING)  # the rest of the script may take any time
+                try:
+                    groups.leave()
+                except DeviceFault as error:
+                    say(str(error))  # the job is over, so this process need not be replaced
+                self._context.streams.close()
+                if isinstance(order, wire.ReturnFromMain):
+                    if checkpoints is not None and self._rank == 0:
+                        starts.finish(checkpoints, self._context.step)
+                    return
+                self._stop(order)
+
+    def wait_for_start(self) -> wire.Start:
+        """Carry out orders up to the first `Start`, which stays in the queue."""
+        self._open(reports=True)
+        while True:
+            order, predecessor = self._next_order()
+            if isinstance(order, wire.Start):
+                self._client.put_back(order, predecessor)
+                return order
+            # Modules are not imported ahead, because the preamble may still set their options.
+            if not isinstance(order, wire.Import):
+                with suppress(OSError, ValueError):  # a full disk, or a closed stream
+                    sys.stdout.flush()
+                # The script could catch SystemExit, and would then continue without a rank.
+                os._exit(order.exit_code if isinstance(order, wire.EndScript) else 0)
+
+    def _open(self, *, reports: bool) -> None:
+        """Begin to take orders. reports: tell the agent that this worker is ready."""
+        client, context = self._client, self._context
+        client.open()
+        client.page.act(Activity.WAITING)
+        if (checkpoints := context.checkpoints) is not None:
+            context.protected.checkpoint_directory = checkpoints.directory
+            disk_module()  # this import is slow, and must not delay a stop or a recovery
+            with suppress(CheckpointError):  # see `starts.check_beginning`
+                self._find_checkpoint()
+        if variables := imports.variables_of_script(NETWORK_PREFIXES):
+            client.send(wire.NetworkVariables(variables))
+        if reports:
+            step, timeout_s = self._persisted_step(), timeouts.longest_s()
+            client.send(ev.WorkerReady(wire.SELF, step, context.parallel, timeout_s))
+
+    def _next_order(
+        self,
+    ) -> tuple[wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript, Page | None]:
+        """Carry out the orders that need nothing of the script, and return the next other one."""
+        while True:
+            order, predecessor = self._client.next_order()
+            if isinstance(order, wire.Donate):
+                self._donate(order)
+            elif isinstance(order, wire.LeaveRandom):
+                self._write_records(order.step, predecessor, replaces=not order.is_peer_page)
+                if predecessor is not None:
+                    predecessor.close()
+            elif isinstance(order, ev.Persist):
+                self._persist(order)
+            elif isinstance(order, ev.ScanCheckpoints):
+                self._report_checkpoint(order)
+            else:
+                return order, predecessor
+
+    def _stop(self, order: wire.EndScript) -> NoReturn:
+        """End the script with the error of the train function, or else with an exit code."""
+        error, context = self._error, self._context
+        # resilient-run prints the messages of these errors.
+        is_known = isinstance(error, ConfigError) or failure.bad_checkpoint_of(error)
+        if error is not None and not is_known:
+            if order.is_error_shown:
+                failure.hide_traceback(error)
+            raise error
+        if self._rank == 0 and context.checkpoints and context.interrupted_section_step >= 0:
+            say(sections.interruption_text(context.interrupted_section_step, "the end of the job"))
+        sys.exit(order.exit_code)
+
+    # ------------------------------------------------------------ one generation
+
+    def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Call the train function once, and answer the order with exactly one report."""
+        client, context, self._rank = self._client, self._context, start.rank
+        self._include_sections(start.resume_point.step, start.resume_point.num_sections)
+        context.protected.rank_state.borrowed.extend(client.take_lent_records())
+        needs_new = preamble.is_stale(start) or (start.in_new_process and self._has_entered)
+        if needs_new and self._can_start_again:
+            may_retry = new_process.start_again(client, context, start, predecessor)
+            if not may_retry:  # the error of the train function ends the job
+                self._can_start_again = False
+        self._leave_groups()  # they still exist if the last call has returned, see `_finished`
+        self._error = None
+        client.release()  # there is an order, so every rank has left its generation or is dead
+        client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
+        client.page.enter(start.generation)
+        if start.has_next_node:
+            connect = functools.partial(client.connect_to_next_node, start.generation)
+            context.protected.rank_state.sender = RecordSender(connect)
+        context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
+        call = None
+        try:
+            if not self._can_start_again:
+                preamble.check(start)
+            call = self._join(start, predecessor)
+            call.seed_generators(self._unseeded, start.seed)
+            if FILLS.is_usable():
+                call.fills.begin()
+            self._function(call)
+            call.finish()
+        except BaseException as error:
+            # The following lines may wait for the device. Without an abort, the device may wait for
+            # a rank that is dead.
+            nccl.aborts.begin()
+            harm = harm_of(error, context.device)
+            is_early = call is None or not call.steps.is_protected
+            is_own = is_early and not client.is_aborted(start.generation)
+            # Until the first commit, a survivor needs more memory than a new process.
+            is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
+            may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
+            self._has_entered |= call is not None and not is_own
+            self._report(start, call, error, harm, reentered=may_retry)
+            self._clean_up(call, error, harm)
+        else:
+            self._has_entered = True
+            self._finished(start, call)
+        finally:
+            if predecessor is not None:
+                predecessor.close()
+        context.injector.reached("waiting", context.step)
+
+    def _include_sections(self, step: int, num_sections: int) -> None:
+        """End the section in whose vote this rank was interrupted, if another rank has ended it."""
+        if self._context.protected.include_sections(step, num_sections):
+            self._context.interrupted_section_step = -1
+
+    def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
+        """Create the process groups of the generation, and return its `TrainCall`."""
+        client, context = self._client, self._context
+        client.page.act(Activity.JOINING)
+        if context.parallel is not None and start.mesh is None:
+            raise ConfigError("parallel= needs a resilient-run of the same release")
+        os.environ.update(start.environment)
+        set_process_title(title_of_rank(start.rank))
+        context.first_world_size = start.first_world_size or start.world_size
+        self._prepare(start)
+        self._prepare_disk(start, predecessor)
+        is_new = context.device is None
+        device = context.device or self._take_device(start.local_rank)
+        self._rewind_generators()
+        self._watcher.enter(device)
+        context.injector.reached("joining", context.step)
+        check = functools.partial(context.check, start.generation)
+        check()
+        store = self._connect(start, check)
+        for donor, taker in enumerate(start.donors):
+            if taker == start.rank:
+                idle_rank_transfer.take(store, donor, context.protected, check)
+        fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
+        context.first_call.offer_seed(store)
+        if self._init_process_group:
+            groups.join(store, start.rank, start.world_size, device)
+            check()
+        context.first_call.fetch_seed(store)
+        if start.resume_point.step and is_new:
+            context.fill_record = fills.fetch_record(store)
+        client.page.act(Activity.BUILDING)
+        if device.type != "cpu" or not self._init_process_group or start.mesh is not None:
+            client.send(wire.CannotRehearse())
+        client.send(ev.WorkerJoined(wire.SELF, start.generation, device.type != "cpu"))
+        generation_context = GenerationContext(
+            start.generation,
+            start.rank,
+            start.local_rank,
+            start.world_size,
+            start.resume_point,
+            predecessor,
+            None if context.parallel is None else start.mesh,
+        )
+        return TrainCall(context, generation_context, device)
+
+    def _take_device(self, local_rank: int) -> torch.device:
+        """Choose the device, which this process then keeps, and prepare its kind of collectives."""
+        preamble.check_nccl(nccl.READ_ONCE)
+        is_aborting = self._client.is_aborting
+        device = self._context.device = groups.pick_device(local_rank)
+        gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
+        if device.type == "cpu":
+            heap.keep_freed_memory()
+        if device.type == "cuda":
+            nccl.set_up()
+            nccl.take_over_groups(device, is_aborting)
+        self._unseeded = unseeded.with_device(self._unseeded)
+        return device
+
+    def _connect(self, order: wire.Start | wire.Donate, check: Callable[[], None]) -> Any:
+        """Return the store of the generation. `check` raises an exception after an abort."""
+        self._client.is_connecting = True
+        try:
+            store = groups.connect(order.store_host, order.store_port, check)
+        finally:
+            self._client.is_connecting = False
+        check()
+        return store
+
+    def _donate(self, order: wire.Donate) -> None:
+        """Send this worker's part of the state to a rank.
+
+        The worker keeps its part in any case. So it reports nothing to the agent, even if the
+        transfer fails.
+        """
+        client = self._client
+        client.enter(order.generation, (order.store_host, order.store_port), 2)
+        client.page.act(Activity.RESTORING)
+        self._include_sections(order.resume_point.step, order.resume_point.num_sections)
+        self._context.protected.rank_state.borrowed.extend(client.take_lent_records())
+        check = functools.partial(self._context.check, order.generation)
+        try:
+            check()
+            store = self._connect(order, check)
+            idle_rank_transfer.give(store, order.donor, order.resume_point, self._context.protected)
+        except (RuntimeError, Interrupted, ResilientError) as error:
+            if not client.is_aborted(order.generation):
+                say(f"this idle process could not send its part of the state to a rank: {error}")
+        finally:
+            client.leave()
+            client.page.act(Activity.WAITING)
+
+    def _rewind_generators(self) -> None:
+        """Give the generators the states of the first call, because the set-up may draw from them.
+        That of the device exists only after the device was chosen."""
+        context = self._context
+        if context.first_random_state is None:
+            context.first_random_state = context.random_state.read()
+        else:
+            context.random_state.write(context.first_random_state)
+
+    def _prepare(self, start: wire.Start) -> None:
+        """Drop the old modules if the job begins at step 0."""
+        context = self._context
+        if start.resume_point.kind in (ResumeKind.MEMORY, ResumeKind.DISK):
+            return
+        context.builds.drop()
+        context.step = 0
+        context.page.set_step(0)
+
+    # ------------------------------------------------------------ leaving a generation
+
+    def _report(
+        self,
+        start: wire.Start,
+        call: TrainCall | None,
+        error: BaseException,
+        harm: Harm,
+        *,
+        reentered: bool,
+    ) -> None:
+        """Report to the agent how the call of the train function has ended.
+
+        This comes before the clean-up, because the agent can decide only when it has all reports.
+
+        Args:
+            harm, reentered: see `ErrorInfo`.
+        """
+        client, context = self._client, self._context
+        if harm in (Harm.CONTEXT, Harm.HARDWARE):
+            self._end_process(start, failure.describe(error, harm), error)
+        if harm is Harm.MEMORY:
+            failure.clear(error)  # the next line needs some memory
+        state_copies = self._find_state_copies(start)
+        context.protected.rank_state.end_sending()
+        context.injector.reached("stopping", context.step)
+        report: wire.Message
+        if call is not None and isinstance(call.steps.mismatch, Mismatch):
+            info = ErrorInfo("", "", mismatch=call.steps.mismatch)
+            report = ev.WorkerFailed(
+                wire.SELF, start.generation, context.step, info, False, (), self._persisted_step()
+            )
+        elif client.is_aborted(start.generation):
+            report = ev.WorkerInterrupted(
+                wire.SELF, start.generation, context.step, state_copies, self._persisted_step()
+            )
+        else:
+            failure.strip_own_frames(error)
+            has_lost_connection = call is not None and call.steps.has_lost_connection
+            in_collective = harm is Harm.NONE and failure.is_in_collective(
+                error, has_lost_connection
+            )
+            if not in_collective:
+                self._error = error
+            report = ev.WorkerFailed(
+                wire.SELF,
+                start.generation,
+                context.step,
+                failure.describe(
+                    error,
+                    harm,
+                    in_section=context.interrupted_section_step >= 0,
+                    reentered=reentered and not in_collective,
+                ),
+                in_collective,
+                state_copies,
+                self._persisted_step(),
+            )
+        client.send(report)
+        client.page.act(Activity.WAITING)
+
+    def _find_state_copies(self, start: wire.Start) -> tuple[StateCopy, ...]:
+        """Return the copies of the state that this process has after a fault.
+
+        This reads the state, so it can meet an error of the device.
+        """
+        try:
+            self._context.protected.distrust(nccl.unconfirmed)
+            nccl.unconfirmed.clear()
+            return self._context.protected.state_copies()
+        except RuntimeError as error:
+            harm = harm_of(error, self._context.device)
+            if harm is Harm.NONE:
+                raise
+            if harm is not Harm.MEMORY:
+                self._end_process(start, failure.describe(error, harm), error)
+            return ()
+
+    def _end_process(self, start: wire.Start, info: ErrorInfo, error: BaseException) -> NoReturn:
+        """Report the error, and end this process, because its device is lost.
+
+        The device answers every further call with an error. So the state on the device cannot be
+        read any more, and the process groups cannot be destroyed.
+        """
+        step, persisted = self._context.step, self._persisted_step()
+        self._context.protected.rank_state.end_sending()
+        self._client.send(
+            ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)
+        )
+        failure.strip_own_frames(error)
+        write("".join(traceback.format_exception(error)).rstrip())
+        self._exit(f"the device is lost ({info.harm.value})")
+
+    def _clean_up(self, call: TrainCall | None, error: BaseException, harm: Harm) -> None:
+        """Destroy everything that belongs to the generation, and free its memory."""
+        # This thread must not block below, even if there was no abort.
+        self._client.abort_connections()
+        failure.clear(error)
+        if call is not None:
+            call.close(is_interrupted=True)
+        if self._error is None:
+            error.__traceback__ = None
+        self._leave_groups()
+        device, has_mesh = self._context.device, bool(self._context.protected.placement.tables)
+        free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
+        self._client.leave()
+
+    def _leave_groups(self) -> None:
+        """Destroy the process groups. End this process if that is not possible."""
+        try:
+            groups.leave()
+        except DeviceFault as error:
+            self._exit(str(error))
+
+    def _exit(self, why: str) -> NoReturn:
+        """End this process, so that another process gets its rank.
+
+        The exit handlers of Python do not run, because they would use the device.
+        """
+        say(f"{why}: this process ends, and another one takes its rank")
+        with suppress(OSError, ValueError):  # a full disk, or a closed stream
+            sys.stdout.flush()
+        os._exit(DEVICE_LOST_EXIT_CODE)
+
+    def _finished(self, start: wire.Start, call: TrainCall) -> None:
+        """Report that the train function has returned."""
+        client, context = self._client, self._context
+        # Keep the process groups. Another rank may still be in its last collective, and receive
+        # data from this process.
+        client.leave()
+        call.close()
+        state_copies = context.protected.state_copies()
+        context.protected.rank_state.end_sending()
+        persisted = self._persisted_step()
+        client.page.act(Activity.FINISHED)
+        client.send(
+            ev.WorkerFinished(wire.SELF, start.generation, context.step, state_copies, persisted)
+        )
+
+    # ------------------------------------------------------------ checkpoints on disk
+
+    def _find_checkpoint(self, damaged_steps: tuple[int, ...] = ()) -> int | None:
+        """Return the step of the checkpoint from which the job would continue, and write it to the
+        page. This only lists the directory.
+
+        Raises:
+            CheckpointUnreadable: the directory cannot be read.
+        """
+        checkpoints = self._context.checkpoints
+        step = None if checkpoints is None else step_to_resume(checkpoints, damaged_steps)
+        if step is not None:
+            self._client.page.set_persisted(step)
+        return step
+
+    def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
+        """Report the newest checkpoint. A rank on another node may have written it."""
+        try:
+            self._context.protected.wait_for_writer(WRITER_WAIT_S)
+            answer = ev.Persisted(wire.SELF, self._find_checkpoint(order.damaged_steps))
+        except Exception as error:
+            answer = ev.Persisted(wire.SELF, None, f"{type(error).__name__}: {error}")
+        self._client.send(answer)
+
+    def _prepare_disk(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
+        checkpoints, point = self._context.checkpoints, start.resume_point
+        if checkpoints is None:
+            return
+        if point.kind is ResumeKind.INITIAL and start.rank == 0:
+            starts.check_beginning(checkpoints)
+        elif point.kind is ResumeKind.MEMORY and checkpoints.every:
+            due = point.step - point.step % checkpoints.every
+            if due > (self._persisted_step() or 0):
+                self._write_records(due, predecessor)
+
+    def _persisted_step(self) -> int | None:
+        """Return the step of the newest complete checkpoint that is known."""
+        return self._client.page.read().persisted_step
+
+    def _write_records(self, step: int, page: Page | None, *, replaces: bool = True) -> None:
+        """Write the small state on a page for the checkpoint of a step.
+
+        Args:
+            replaces: see `write_record`.
+        """
+        checkpoints = self._context.checkpoints
+        if page is None or checkpoints is None:
+            return
+        with suppress(OSError):  # the write of the checkpoint fails, too, and says so
+            for num_sections, record in by_sections(page.all_kept(step)).items():
+                arguments = checkpoints.directory, step, record_of(record).rank, record
+                disk_module().write_record(*arguments, num_sections, replaces=replaces)
+
+    def _persist(self, order: ev.Persist) -> None:
+        """Write a checkpoint, or this worker's shard of it."""
+        client, checkpoints = self._client, self._context.checkpoints
+        if checkpoints is None:
+            note = "the job has no checkpoint directory"
+            client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+            return
+        if client.has_order():  # the leader has already given up this attempt
+            return
+        if not order.shards:  # the orders before this one have done the work
+            client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
+            return
+        client.page.act(Activity.PERSISTING)
+        self._include_sections(order.step, order.num_sections)
+        try:
+            request = DiskRequest(
+                checkpoints.directory,
+                attempt=f"end{order.attempt}",
+                keep=checkpoints.keep,
+                keep_every=checkpoints.keep_every,
+            )
+            self._context.protected.persist_last(order, request, client.has_order)
+        except Exception as error:
+            if not client.has_order():  # else the leader has already decided what comes next
+                note = f"{type(error).__name__}: {error}"
+                if isinstance(error, OSError) and error.strerror:  # its file has a random name
+                    note = f"{error.strerror} in {checkpoints.directory}"
+                client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+        else:
+            # The worker that writes the first shard also completes the checkpoint.
+            step = order.step if 0 in order.shards else None
+            client.send(ev.Persisted(wire.SELF, step, "", order.attempt))
+        client.page.act(Activity.WAITING)

@@ -1,0 +1,11 @@
+"""What a training process and the launcher both must know. Begin to read at wire.py.
+
+    model.py, ranks.py, activity.py   the values that both sides use
+    events.py                         what the coordinator is told, and what it asks for
+    resume_point.py, mesh/            the choices that both sides must understand
+    wire.py, startup.py               the messages between an agent and its workers
+    page.py, peer_page.py             the shared memory with a rank's progress and small state
+    node_memory.py                    the shared memory with the memory checkpoints
+
+Nothing here imports torch.
+"""

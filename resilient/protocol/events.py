@@ -1,0 +1,781 @@
+"""The events that the coordinator receives, and the effects that it asks for.
+
+An event says what an agent has observed, and never what to do. The agents carry out the effects, in
+their order. If an effect names a worker that has ended in the meantime, nothing happens, because
+the end of the worker is an event of its own. If an event names an older generation, it changes only
+what the coordinator knows about this process.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.model import (
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Machine,
+    NodeResult,
+    NodeStanding,
+    Outcome,
+    Plan,
+    RankStack,
+    Remedy,
+    Slot,
+    StateCopy,
+    WaitKind,
+    Worker,
+    WorkerReport,
+)
+from resilient.protocol.ranks import Spans, check_spans
+
+
+class Message(Struct, frozen=True, tag=True):
+    """Base class of events, effects, changes and the other messages of the workers. The name of the
+    class is the `type` of the encoded message."""
+
+
+# ---------------------------------------------------------------- events
+
+
+class NodeJoined(Message, frozen=True):
+    """A node has joined the job, with the workers that run on it.
+
+    Attributes:
+        incarnation: the incarnation of the node. If the coordinator knows the node in this
+            incarnation already, it ignores the event.
+        workers: the workers on the node. There are some if a new leader asks for them, or if a node
+            returns after its lease had ended. These workers have kept their state.
+        term: the term of the leader for which this report was made.
+        persisted_step: the newest step on disk that one of the workers has reported.
+        managed: one of the workers has reached the train function.
+        parallel: see WorkerReady.
+        in_memory: see CheckpointsInMemory.
+        committed_step: the newest step that a worker of the node has reported, even a dead one.
+        machine: the machine of the node, with its record.
+        serves: the rendezvous runs in the agent of the node.
+    """
+
+    node: str
+    num_slots: int
+    incarnation: int = 0
+    workers: tuple[WorkerReport, ...] = ()
+    term: int = 0
+    persisted_step: int | None = None
+    managed: bool = False
+    parallel: Parallel | None = None
+    in_memory: tuple[StateCopy, ...] = ()
+    committed_step: int = 0
+    machine: Machine = Machine()
+    serves: bool = False
+
+
+class NodeLeft(Message, frozen=True):
+    """A node has left the job.
+
+    Attributes:
+        certain: True if all processes of the node are known to be gone, because its agent said so
+            or reset its connections. False if only its lease has ended: the node may be cut off
+            from the rendezvous, and its ranks may still train.
+    """
+
+    node: str
+    note: str = ""
+    incarnation: int = 0
+    certain: bool = True
+
+
+class StoreOpened(Message, frozen=True):
+    """The TCPStore listens that OpenStore has asked for."""
+
+    generation: int
+    host: str
+    port: int
+
+
+class WorkerReady(Message, frozen=True):
+    """The worker has reached the train function for the first time.
+
+    Attributes:
+        persisted_step: the newest step that is complete on disk, if there is one.
+        parallel: the meshes that the train function allows; None if it asks for none.
+        timeout_s: the longest timeout of the script's process groups so far.
+    """
+
+    worker: Worker
+    persisted_step: int | None = None
+    parallel: Parallel | None = None
+    timeout_s: float = 0.0
+
+
+class WorkerJoined(Message, frozen=True):
+    """The worker has created the process groups of the generation.
+
+    has_device: it trains on a device of its own, such as a GPU.
+    """
+
+    worker: Worker
+    generation: int
+    has_device: bool = False
+
+
+class WorkerRestored(Message, frozen=True):
+    """The worker has the state of the resume point, and begins to train.
+
+    set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
+    so that the events of the other ranks are equal and can be merged.
+    timeout_s: see `WorkerReady`.
+    """
+
+    worker: Worker
+    generation: int
+    set_up_s: float | None = None
+    timeout_s: float = 0.0
+
+
+class WorkerStepped(Message, frozen=True):
+    """The worker has committed its first step of the generation, or `ResumePoint.report_step`. A
+    node reports this for only one of its workers. step: number of committed steps."""
+
+    worker: Worker
+    generation: int
+    step: int
+
+
+class WorkerInterrupted(Message, frozen=True):
+    """The worker has left its train function because of an abort, and waits."""
+
+    worker: Worker
+    generation: int
+    step: int
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+
+class WorkerFailed(Message, frozen=True):
+    """The train function raised an exception before the worker had noticed any abort.
+
+    The worker waits. If it can no longer use its device, it ends.
+
+    Attributes:
+        in_collective: the innermost frames are those of a collective.
+    """
+
+    worker: Worker
+    generation: int
+    step: int
+    error: ErrorInfo
+    in_collective: bool
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+    @property
+    def kind(self) -> FaultKind:
+        """The kind of fault that this is."""
+        if self.error.mismatch is not None:
+            return FaultKind.CORRUPTED
+        if self.error.ends_process:
+            return FaultKind.DEVICE
+        return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED
+
+
+class WorkerFinished(Message, frozen=True):
+    """The train function has returned, and the worker waits for the other ranks."""
+
+    worker: Worker
+    generation: int
+    step: int
+    state_copies: tuple[StateCopy, ...]
+    persisted_step: int | None = None
+
+
+class WorkerExited(Message, frozen=True):
+    """The process has ended.
+
+    Attributes:
+        status: the exit code, or minus the number of the signal.
+        step: number of committed steps, which the agent reads from the shared-memory page of the
+            worker.
+        age_s: how long ago an injected fault began, or None. See `WorkersHung`.
+        optimizer_steps: number of optimizer steps of an unmodified script, for the report; None for
+            a managed script.
+        place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
+            as "file:line in function"; "" if it is not known.
+        in_section: it was in a `job.section` that does not run again.
+    """
+
+    worker: Worker
+    status: int
+    step: int = 0
+    persisted_step: int | None = None
+    age_s: float | None = None
+    note: str = ""
+    error: ErrorInfo | None = None
+    optimizer_steps: int | None = None
+    place: str = ""
+    in_section: bool = False
+
+
+class CheckpointsInMemory(Message, frozen=True):
+    """The complete checkpoints in the memory of a node.
+
+    The node reports them before it reports that a worker has left its generation or has ended.
+    While its ranks do not train, it reports every change, because a peer checkpoint may still
+    arrive.
+    """
+
+    node: str
+    state_copies: tuple[StateCopy, ...]
+
+
+class WorkersHung(Message, frozen=True):
+    """Workers have made no progress during the hang timeout.
+
+    Attributes:
+        workers: the workers without progress. The first one is the most likely cause.
+        age_s: how long ago the first of them stopped. An event never has a time, because the
+            clock of its node cannot be compared with that of the leader.
+        stopped: those of them that the kernel has stopped. They cannot leave the generation.
+    """
+
+    generation: int
+    workers: tuple[Worker, ...]
+    step: int
+    age_s: float
+    note: str = ""
+    stopped: tuple[Worker, ...] = ()
+
+
+class WorkersStill(Message, frozen=True):
+    """Workers stand still, which need not be a fault. The node repeats this while it is true.
+
+    Attributes:
+        waiting: the ranks of the node, if each has been in one wait for the learned time.
+        step, age_s: their lowest step, and the shortest of their waits.
+        debugged: the workers that are in a debugger.
+        stopped: the workers that a signal has stopped in their preamble for the learned time.
+    """
+
+    generation: int
+    waiting: tuple[Worker, ...]
+    step: int = 0
+    age_s: float = 0.0
+    debugged: tuple[Worker, ...] = ()
+    stopped: tuple[Worker, ...] = ()
+
+
+class StacksRead(Message, frozen=True):
+    """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
+
+    generation: int
+    stacks: tuple[RankStack, ...]
+
+
+class RankWork(Struct, frozen=True):
+    """How a rank has spent its newest steps. The work is the time in which it does not wait for the
+    other ranks.
+
+    Attributes:
+        low_s, high_s: a quarter of the steps had less work, and a quarter had more.
+        data_s, compute_s: medians of the two parts of the work: to load the data, and the rest.
+        wait_s: median of the time in which the rank waits for the other ranks.
+        num_samples: median of the samples in a step.
+    """
+
+    rank: int
+    low_s: float
+    high_s: float
+    data_s: float
+    compute_s: float
+    wait_s: float
+    num_samples: float
+
+
+class WorkMeasured(Message, frozen=True):
+    """The work of the ranks on one node has changed. The journal leaves this event out."""
+
+    node: str
+    generation: int
+    ranks: tuple[RankWork, ...]
+
+
+class WorkerSlow(Message, frozen=True):
+    """Ranks of a node, or of a pipeline stage, need more time for their work than the other ranks.
+
+    Attributes:
+        worker: the slowest of them.
+        note: the evidence, for people.
+        remedy: None if the event is only for the journal.
+    """
+
+    worker: Worker
+    generation: int
+    note: str = ""
+    remedy: Remedy | None = None
+
+
+class PaceMeasured(Message, frozen=True):
+    """The usual time of a step is now about this long."""
+
+    usual_step_s: float
+
+
+class HealthCheckFailed(Message, frozen=True):
+    """A health check has failed, so the slot must not get a rank any more."""
+
+    slot: Slot
+    note: str
+
+
+class HealthRestored(Message, frozen=True):
+    """The health check that had excluded the slot passes again."""
+
+    slot: Slot
+
+
+class HealthNoted(Message, frozen=True):
+    """A health check has found something that people should know. It is only written to the
+    journal.
+
+    Attributes:
+        name, verdict, text: of the check.
+        slot: the local rank that the check is about; None if it is about the node.
+    """
+
+    node: str
+    name: str
+    verdict: str
+    text: str
+    slot: int | None = None
+
+
+class NodeTested(Message, frozen=True):
+    """The answer of a node to the RunNodeTest with this number."""
+
+    node: str
+    number: int
+    result: NodeResult
+
+
+class Persisted(Message, frozen=True):
+    """The answer to Persist and to ScanCheckpoints.
+
+    Attributes:
+        step: the newest step that is complete on disk. None if there is none, or if the worker has
+            not written the first shard.
+        note: why the write or the look has failed; "" if it has not.
+        attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
+    """
+
+    worker: Worker
+    step: int | None
+    note: str = ""
+    attempt: int = 0
+
+
+class DrainRequested(Message, frozen=True):
+    """The job or a node was asked to stop after the current step, by a signal or by a notice.
+
+    Attributes:
+        signum: the signal. 0: the script has called `job.stop()`.
+        force: the request came twice, so everything is killed at once.
+        node: the node that was asked. If the other nodes are enough, it leaves alone. "": the whole
+            job ends.
+        spent_s: the part of the grace period that the script has had to react to the signal.
+        evidence: the health check for which the node leaves; "" if it has another reason.
+    """
+
+    signum: int
+    force: bool = False
+    node: str = ""
+    spent_s: float = 0.0
+    evidence: str = ""
+
+
+class ReleaseRequested(Message, frozen=True):
+    """`resilient drain` asks that a node leaves, if the job can continue without it. The event
+    comes again until AnswerRelease answers it.
+
+    Attributes:
+        name: the name of the node, or of its machine.
+        asker: the node on which the command waits.
+    """
+
+    name: str
+    asker: str
+
+
+class OrdersDelayed(Message, frozen=True):
+    """The last decisions have been written to the rendezvous, but this took so long."""
+
+    delay_s: float
+
+
+class TimePassed(Message, frozen=True):
+    """A time at which the decision asked to be woken has come."""
+
+
+MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted | WorkerFinished
+
+
+class Alike(Message, frozen=True):
+    """The same event of many ranks of one generation.
+
+    In a world of 8,000 ranks, each phase of a recovery brings 8,000 equal events. To handle them
+    one by one would take seconds. So the leader merges events that differ only in the worker.
+
+    Attributes:
+        event: the event of the first of these ranks.
+        ranks: the ranks in the generation of the event.
+    """
+
+    event: MemberEvent
+    ranks: Spans
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
+
+
+Event = (
+    NodeJoined
+    | NodeLeft
+    | StoreOpened
+    | WorkerReady
+    | WorkerJoined
+    | WorkerRestored
+    | WorkerStepped
+    | WorkerInterrupted
+    | WorkerFailed
+    | WorkerFinished
+    | WorkerExited
+    | CheckpointsInMemory
+    | WorkersHung
+    | WorkersStill
+    | StacksRead
+    | WorkMeasured
+    | WorkerSlow
+    | PaceMeasured
+    | HealthCheckFailed
+    | HealthRestored
+    | HealthNoted
+    | NodeTested
+    | Persisted
+    | DrainRequested
+    | ReleaseRequested
+    | OrdersDelayed
+    | TimePassed
+    | Alike
+)
+
+ENDS_WAIT: dict[WaitKind, type[Event]] = {
+    WaitKind.NODES: NodeJoined,
+    WaitKind.LAST_CALL: NodeJoined,
+    WaitKind.NEWER_STEP: NodeJoined,
+    WaitKind.ORPHANS: NodeJoined,
+    WaitKind.NODE_TEST: NodeTested,
+    WaitKind.NETWORK: TimePassed,
+    WaitKind.WORKERS: WorkerReady,
+    WaitKind.RETURNED: WorkerInterrupted,
+    WaitKind.SCAN: Persisted,
+    WaitKind.STORE: StoreOpened,
+    WaitKind.RESTORE: WorkerRestored,
+    WaitKind.SCALE_UP: TimePassed,
+    WaitKind.NEXT_TEST: NodeTested,
+    WaitKind.SAME_FAULT: WorkerFailed,
+    WaitKind.LEAVE: WorkerInterrupted,
+    WaitKind.LAST_SOURCE: WorkerInterrupted,
+    WaitKind.LAST_WRITE: Persisted,
+    WaitKind.EXIT: WorkerExited,
+    WaitKind.KILL: WorkerExited,
+}
+"""The event that normally ends each wait. A fault or the time limit may end the wait instead."""
+
+# ---------------------------------------------------------------- effects
+
+
+class OpenStore(Message, frozen=True):
+    """Open a new TCPStore for that generation, and answer with StoreOpened."""
+
+    generation: int
+
+
+class AnnouncePlan(Message, frozen=True):
+    """Tell the nodes the intended first plan, before its workers are started.
+
+    An unmodified script trains with this plan. A script with a train function waits for
+    PublishPlan.
+    """
+
+    plan: Plan
+
+
+class StartWorker(Message, frozen=True):
+    """Start a process.
+
+    Attributes:
+        slot: the worker gets the environment of the rank that this slot has in the newest plan,
+            if it has one. None for a spare, which has no RANK in its environment.
+    """
+
+    worker: Worker
+    slot: Slot | None
+    restart_count: int = 0
+
+
+class PublishPlan(Message, frozen=True):
+    """Write the plan to the rendezvous, so that all nodes see it and enter its generation."""
+
+    plan: Plan
+
+
+class AbortGeneration(Message, frozen=True):
+    """Let these workers abort their process groups and leave the generation."""
+
+    generation: int
+    workers: tuple[Worker, ...]
+    reason: str
+
+
+class PauseGeneration(Message, frozen=True):
+    """Let these workers leave the generation at the next point at which an abort loses no step."""
+
+    generation: int
+    workers: tuple[Worker, ...]
+
+
+class DumpStacks(Message, frozen=True):
+    """Write the stacks of these workers to the log directory, and answer with StacksRead. The
+    effects that follow have to wait for it, because an abort changes the stacks."""
+
+    workers: tuple[Worker, ...]
+
+
+class TerminateWorker(Message, frozen=True):
+    """Send SIGTERM or another signal to the worker. KillWorker follows when the grace period is
+    over."""
+
+    worker: Worker
+    signum: int = 15
+
+
+class KillWorker(Message, frozen=True):
+    """Send SIGKILL to the worker and to everything that it has started.
+
+    Attributes:
+        after_s: wait this long, because the worker is about to end by itself.
+    """
+
+    worker: Worker
+    reason: str
+    after_s: float = 0.0
+
+
+class ExcludeSlot(Message, frozen=True):
+    """Report that the slot gets no rank any more.
+
+    is_proven: a comparison with other devices has shown that this one is broken.
+    """
+
+    slot: Slot
+    reason: str
+    is_proven: bool = False
+
+    @property
+    def text(self) -> str:
+        """A line for people."""
+        node, local_rank = self.slot
+        return f"on node {node}, local rank {local_rank} is left out: {self.reason}"
+
+
+class RunNodeTest(Message, frozen=True):
+    """Let these nodes test their devices and their links, and answer with NodeTested.
+
+    Attributes:
+        number: identifies the test. A node gives up an older test that still runs.
+        rounds: the pairs of nodes that meet in each round.
+        store: (host, port) of the TCPStore at which they meet.
+        timeout_s: each node answers within this time.
+        busy: nodes whose ranks train meanwhile. Their devices are left alone, so a pair with such
+            a node runs its collective on the processors.
+    """
+
+    number: int
+    rounds: tuple[tuple[tuple[str, str], ...], ...]
+    store: tuple[str, int]
+    timeout_s: float
+    busy: tuple[str, ...] = ()
+
+    @property
+    def nodes(self) -> set[str]:
+        """All nodes that take part."""
+        return {node for pairs in self.rounds for pair in pairs for node in pair}
+
+    def partners(self, node: str) -> list[str | None]:
+        """Return the partner of a node in each round; None if it has none in this round."""
+        return [
+            next((a if b == node else b for a, b in pairs if node in (a, b)), None)
+            for pairs in self.rounds
+        ]
+
+
+class MoveRanks(Message, frozen=True):
+    """Report that ranks get new processes, or exchange their places. text: a line for people."""
+
+    text: str
+
+
+class JudgeNode(Message, frozen=True):
+    """Report that a node is a suspect, is excluded, or may have ranks again.
+
+    is_needed: it may have ranks only because the job cannot do without it.
+    """
+
+    node: str
+    standing: NodeStanding
+    evidence: str
+    is_needed: bool = False
+
+    @property
+    def text(self) -> str:
+        """A line for people."""
+        what = {
+            NodeStanding.SUSPECT: "gives up its ranks",
+            NodeStanding.EXCLUDED: "is excluded",
+            NodeStanding.READMITTED: "may have ranks again",
+        }
+        return f"node {self.node} {what[self.standing]}: {self.evidence}"
+
+
+class ListMachine(Message, frozen=True):
+    """List a machine as excluded in the machine file. For the attributes, see `Machine`."""
+
+    name: str
+    evidence: str
+    needs_repair: bool = False
+
+
+class ClearMachine(Message, frozen=True):
+    """Take a machine off the list of the machine file. with_faults: also forget its faults."""
+
+    name: str
+    with_faults: bool = False
+
+
+class CountFault(Message, frozen=True):
+    """Add a fault to the record of a machine. others: the machines that have trained with it.
+
+    number: -1 takes the fault back, because it has turned out to be one of the script.
+    """
+
+    name: str
+    others: tuple[str, ...]
+    number: int = 1
+
+
+MachineChange = ListMachine | ClearMachine | CountFault
+
+
+class Persist(Message, frozen=True):
+    """Let this worker write its copy of a step to the checkpoint directory, and answer with
+    Persisted.
+
+    Attributes:
+        sharding_id: the sharding metadata of the copy; see StateCopy.
+        shards: the shards that the worker writes. Without any, it only writes the small state of
+            the ranks of its node.
+        attempt: only shards of the same attempt are combined into a checkpoint.
+        from_memory: prefer the memory checkpoint of the node to the state of the worker.
+        num_sections: see `ResumePoint`.
+    """
+
+    worker: Worker
+    step: int
+    sharding_id: int = 0
+    shards: tuple[int, ...] = (0,)
+    attempt: int = 0
+    from_memory: bool = False
+    num_sections: int = 0
+
+
+class ScanCheckpoints(Message, frozen=True):
+    """Let this waiting worker find the newest step that is complete on disk, and answer with
+    Persisted. The checkpoints of the damaged steps do not count."""
+
+    worker: Worker
+    damaged_steps: tuple[int, ...] = ()
+
+
+class Close(Message, frozen=True):
+    """Tell these workers that every rank has finished, so that their `main()` returns.
+
+    The outcome and its reason are for a later leader.
+    """
+
+    workers: tuple[Worker, ...]
+    outcome: Outcome = Outcome.DONE
+    reason: str = "every rank has finished"
+
+
+class Stop(Message, frozen=True):
+    """Tell these workers that the job has failed or was asked to stop. The worker whose train
+    function raised raises this error again out of `main()`, and the others exit."""
+
+    workers: tuple[Worker, ...]
+    outcome: Outcome
+    reason: str
+
+
+class Release(Message, frozen=True):
+    """Let this node kill its workers and leave the job. The job continues without it.
+
+    by_command: `resilient drain` has asked for it, and no signal.
+    """
+
+    node: str
+    reason: str
+    by_command: bool = False
+
+
+class AnswerRelease(Message, frozen=True):
+    """Answer the ReleaseRequested with this name and this asker.
+
+    refusal: why no node leaves, as a line for people; "" if the node is released.
+    """
+
+    name: str
+    asker: str
+    refusal: str = ""
+
+
+class Finish(Message, frozen=True):
+    """End the agents, because all processes have ended."""
+
+    outcome: Outcome
+    root_cause: Fault | None
+    reason: str
+
+
+Effect = (
+    OpenStore
+    | AnnouncePlan
+    | StartWorker
+    | PublishPlan
+    | AbortGeneration
+    | PauseGeneration
+    | DumpStacks
+    | TerminateWorker
+    | KillWorker
+    | ExcludeSlot
+    | RunNodeTest
+    | MoveRanks
+    | JudgeNode
+    | MachineChange
+    | Persist
+    | ScanCheckpoints
+    | Close
+    | Stop
+    | Release
+    | AnswerRelease
+    | Finish
+)

@@ -1,0 +1,129 @@
+"""The faults that the option `--inject` can cause, and the parser of its value.
+
+One text describes one fault, such as ``kill:rank=2,step=40``. The launcher parses it first, to
+refuse a wrong text before anything starts. Then the worker parses the same text and causes the
+fault itself (`resilient.loop.injector`), because only the worker knows when it is at step 40 or
+inside `optimizer.step()`.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from resilient.errors import ConfigError
+
+OF_MACHINES = ("bad-mount", "bad-device", "bad-link")
+"""These faults stay with the node on which they begin, and `bad-device` with its slot. The agent
+remembers them (`resilient_run.workers.injected_faults`)."""
+
+KINDS = (
+    "kill",
+    "stop",
+    "raise",
+    "lose-device",
+    "out-of-memory",
+    "exit",
+    "segv",
+    "slow",
+    "flip-bit",
+    "hang-in-python",
+    "hang-holding-the-GIL",
+    *OF_MACHINES,
+)
+
+POINTS = (
+    "batch",  # the batch of this step was requested, and nothing is done with it yet
+    "optimizer",  # in optimizer.step(), when the state is half old and half new
+    "after-step",  # after optimizer.step(), before the step is committed
+    "joining",  # before the process groups of the generation are created
+    "building",  # in the train function, before job.protect()
+    "restoring",  # in job.protect()
+    "stopping",  # interrupted, before the rank reports that it has left
+    "waiting",  # after this report, while the rank waits for the next plan
+)
+
+RAISING = ("raise", "lose-device", "out-of-memory")
+# No train function runs at these points, so none can raise.
+_OUTSIDE = ("joining", "stopping", "waiting")
+MAX_INJECTIONS = 62
+"""The shared-memory page of a worker has one 64-bit word for the faults that have happened."""
+
+_Count = Annotated[int, Meta(ge=0)]
+
+
+class Injection(msgspec.Struct, frozen=True):
+    """One fault to inject.
+
+    Attributes:
+        kind: one of KINDS.
+        rank, step, generation: where the fault happens; None: anywhere. The step counts committed
+            steps. From this step on, `slow` makes every step of the process slow. A fault of a
+            machine begins in the slot that has the rank in this generation (None: in the first).
+        at: one of POINTS.
+        code: exit code for the kind `exit`.
+        seconds: how long a hang or a fault of a machine lasts (None: for ever), or by how much each
+            step takes longer.
+        times: how often the fault happens; inf: at every occasion.
+    """
+
+    kind: str
+    rank: _Count | None = None
+    step: _Count | None = None
+    generation: _Count | None = None
+    at: str = "batch"
+    code: Annotated[int, Meta(ge=0, le=255)] = 1
+    seconds: Annotated[float, Meta(ge=0, le=sys.float_info.max)] | None = None
+    times: Annotated[float, Meta(ge=1)] = 1
+
+    def matches(self, point: str, *, rank: int, step: int, generation: int) -> bool:
+        """Return whether the fault belongs to this occasion, without regard to how often it has
+        happened."""
+        if self.kind in ("slow", *OF_MACHINES) and self.step is not None:
+            is_step = step >= self.step
+        else:
+            is_step = self.step in (None, step)
+        return (
+            point == self.at
+            and self.rank in (None, rank)
+            and is_step
+            and self.generation in (None, generation)
+        )
+
+
+def parse(spec: str) -> Injection:
+    """Return the fault that a text like ``stop:rank=0,step=7,at=after-step`` describes.
+
+    Raises:
+        ConfigError: the text describes no fault. The message says what is wrong and what is
+            possible.
+    """
+    kind, _, rest = spec.partition(":")
+    if kind not in KINDS:
+        raise ConfigError(f"--inject {spec!r}: unknown kind {kind!r}; kinds: {', '.join(KINDS)}")
+    values: dict[str, str] = {}
+    keys = Injection.__struct_fields__[1:]
+    for pair in rest.split(",") if rest else ():
+        key, equals, value = pair.partition("=")
+        if key not in keys or not equals:
+            known = ", ".join(keys)
+            raise ConfigError(f"--inject {spec!r}: {pair!r} is not KEY=VALUE; keys: {known}")
+        if key in values:
+            raise ConfigError(f"--inject {spec!r}: {key} is given twice")
+        values[key] = value
+    at = values.get("at", "batch")
+    if at not in POINTS:
+        raise ConfigError(f"--inject {spec!r}: unknown point at={at}; points: {', '.join(POINTS)}")
+    if kind in RAISING and at in _OUTSIDE:
+        raise ConfigError(f"--inject {spec!r}: at={at}, no train function runs that could raise")
+    if kind in OF_MACHINES and values.keys() & {"at", "times"}:
+        raise ConfigError(f"--inject {spec!r}: {kind} lasts, so it takes seconds=, not at or times")
+    if kind == "flip-bit" and at not in ("batch", "optimizer", "after-step"):
+        raise ConfigError(f"--inject {spec!r}: flip-bit needs at=batch, optimizer or after-step")
+    try:
+        return msgspec.convert({"kind": kind, **values}, Injection, strict=False)
+    except msgspec.ValidationError as error:
+        raise ConfigError(f"--inject {spec!r}: {error}. Numbers look like 2 or 0.5") from None

@@ -1,0 +1,772 @@
+"""Data types of the decisions: slots, workers, plans, faults and waits.
+
+All classes are frozen. A decision returns a new state and never changes the old one, so the
+simulator, the tests and a replayed journal can repeat any decision. All times are in seconds of the
+caller's monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, KeysView
+from enum import Enum
+from functools import cached_property
+from math import prod
+from typing import NamedTuple, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from resilient.errors import ConfigError
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.ranks import (
+    MAX_RANKS,
+    Ranks,
+    Spans,
+    check_spans,
+    from_ranks,
+    from_spans,
+    iterate,
+    spans,
+)
+
+
+class Slot(NamedTuple):
+    """A place that can run a worker: a node, and a local rank on it."""
+
+    node: str
+    local_rank: int
+
+    def __str__(self) -> str:
+        return f"{self.node}:{self.local_rank}"
+
+
+class Worker(NamedTuple):
+    """A worker process, named by its node and by a number that the job never uses again."""
+
+    node: str
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.node}/{self.number}"
+
+
+class Phase(Enum):
+    """The phase of the job. The journal and the report use these names."""
+
+    FORMING = "forming"  # the workers start; an unmodified script stays here until it ends
+    RUNNING = "running"  # every rank has restored its state and trains
+    STOPPING = "stopping"  # aborted: wait until every rank has left the generation or is dead
+    COLLECTING = "collecting"  # choose the next members, and wait for replacements
+    RESTORING = "restoring"  # the ranks create their process groups and restore the state
+    CLOSED = "closed"  # the outcome is decided; wait until every process has ended
+
+
+NEEDS_RANK = 72
+"""The exit code of a spare whose script reads its rank before the train function. Such a script
+cannot have spares, because a spare has no rank yet."""
+
+DEVICE_LOST_EXIT_CODE = 71
+SIGKILL_STATUS = -9
+
+TORCH_TIMEOUT_S = 1800.0  # the default of a process group
+START_S = 600.0
+"""The usual time in which a process starts, including its imports and its preamble."""
+
+
+class Status(Enum):
+    """The current activity of a living worker."""
+
+    STARTING = "starting"  # runs, but has not reached the train function
+    READY = "ready"  # waits: it has never been in a generation, or has left the last one
+    ENTERED = "entered"  # was told to enter a generation, and has no process groups yet
+    JOINED = "joined"  # has the process groups of the generation, and restores the state
+    RESTORED = "restored"  # trains
+    FINISHED = "finished"  # its train function has returned; it waits, and may have to enter again
+
+
+INSIDE = (Status.ENTERED, Status.JOINED, Status.RESTORED)
+"""The states of a worker that is in a generation, and reports when it leaves this generation."""
+
+
+class FaultKind(Enum):
+    """The kind of a fault. The values are texts for people."""
+
+    DIED = "died"  # the process ended, with an exit code or by a signal
+    RAISED = "raised"  # the train function raised
+    DEVICE = "device"  # the train function raised, and the process can no longer use its device
+    COLLECTIVE = "collective"  # a collective failed in the train function
+    HUNG = "hung"  # no progress during the hang timeout
+    SLOW = "slow"  # slower than the other ranks, so its process or its node is replaced
+    CORRUPTED = "corrupted"  # the ranks have found that their states differ
+    NODE_LOST = "node lost"
+
+
+class Harm(Enum):
+    """The damage that an error has done, beyond ending the call of the train function."""
+
+    NONE = ""
+    MEMORY = "out of memory"
+    CONTEXT = "context"  # the CUDA context is lost: every later call in this process fails
+    HARDWARE = "hardware"  # the same, and the device reports that it is broken
+
+
+class Mismatch(Struct, frozen=True):
+    """A difference between the states of the ranks, which `--verify-every` has found.
+
+    Attributes:
+        step: number of committed steps at the comparison.
+        tensor: name of a tensor that differs.
+        wrong_ranks: the ranks that have a wrong state. Empty if they are not known.
+        checksums: the checksum of each rank, if repeating the step can show which rank was wrong.
+        verified_step: the newest step whose copies may still be used.
+        verified_checksum: the checksum on which the ranks agreed at that step, if it is known.
+    """
+
+    step: int
+    tensor: str
+    wrong_ranks: tuple[int, ...] = ()
+    checksums: tuple[int, ...] = ()
+    verified_step: int = 0
+    verified_checksum: int | None = None
+
+    def __str__(self) -> str:
+        if not self.wrong_ranks:
+            return f"the ranks had different values in {self.tensor}"
+        noun = "rank" if len(self.wrong_ranks) == 1 else "ranks"
+        return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
+
+
+class BadCheckpoint(Struct, frozen=True):
+    """A checkpoint on disk from which a rank could not continue.
+
+    Attributes:
+        problem: one sentence for people.
+        is_damaged: its files are wrong. Otherwise the storage has failed, and they may be intact.
+    """
+
+    step: int
+    problem: str
+    is_damaged: bool
+
+
+class ErrorInfo(Struct, frozen=True):
+    """The description of an exception. The coordinator compares errors to recognize repetitions.
+
+    Attributes:
+        type_name: the full name of the class, with its module.
+        frame: the innermost frame of the user's own code, as "file:line in function".
+        text: the formatted traceback, for people. It is never parsed.
+        harm: what the error has damaged.
+        in_section: the error was raised in work between two steps. This work does not run again at
+            the same step, so the same error may come at any later step.
+        reentered: a process raised the error when it called the train function again, and a new
+            process may not raise it. This is any error before `job.protect`, or a full memory
+            before the first commit.
+        at_import: an import failed soon after the start of an unmodified script. It would fail
+            again after a restart.
+        mismatch: the rank has left the train function because the states of the ranks differ.
+        exit_code: the train function has called `sys.exit` with this number; otherwise 0.
+        checkpoint: the error came from this checkpoint, and not from the script.
+    """
+
+    type_name: str
+    frame: str
+    text: str = ""
+    harm: Harm = Harm.NONE
+    in_section: bool = False
+    reentered: bool = False
+    at_import: bool = False
+    mismatch: Mismatch | None = None
+    exit_code: int = 0
+    checkpoint: BadCheckpoint | None = None
+
+    @property
+    def ends_process(self) -> bool:
+        """Return whether the process that raised the error has to be replaced."""
+        return self.harm in (Harm.CONTEXT, Harm.HARDWARE)
+
+
+class Fault(Struct, frozen=True):
+    """A fault, as an agent observed it.
+
+    Attributes:
+        worker, rank, generation, step: where the fault was. The step counts committed steps.
+        seen_s: when the fault was noticed.
+        began_s: when the fault began, if that is known. For a hang, this is the time of the last
+            progress. For an injected fault, it is the time of the injection. It is on the clock
+            of the leader, and is late by the time that the report was on its way.
+        status: the exit code, or minus the number of the signal. None if the process has not ended.
+        error: the exception, if there was one.
+        note: evidence for people, such as the last lines of the log or "out of memory".
+        hang: one sentence about the ranks that began the hang and those that wait for them. "" for
+            other faults, and if no stacks were read.
+        place, in_section: see `events.WorkerExited`.
+        skips_code: the job continues after the code that has failed, which does not run again.
+            This is known only for a root cause that the script may have caused.
+    """
+
+    kind: FaultKind
+    worker: Worker
+    rank: int | None
+    generation: int
+    step: int
+    seen_s: float
+    began_s: float | None = None
+    status: int | None = None
+    error: ErrorInfo | None = None
+    note: str = ""
+    hang: str = ""
+    place: str = ""
+    in_section: bool = False
+    skips_code: bool = False
+
+
+Symptom: TypeAlias = tuple[int, str, str]
+"""The step, the kind and the place of an error, a crash or a hang; see `Durable.errors_seen`."""
+
+
+class Finding(Struct, frozen=True):
+    """The reason why a node is a suspect, or is excluded.
+
+    Attributes:
+        evidence: one or two sentences for people.
+        step: a suspect is excluded when the job has committed a later step without it.
+        symptom: what has come twice on this node, if this is the reason.
+        rank: the rank of the last fault, if the reason is the number of its faults; or the slowest
+            rank, if `is_slow`.
+        slots: the slots that are excluded only for this reason, or that have got new processes.
+        is_proven: the symptom has stayed with the node in an exchange, and the job has too few
+            other nodes. The node counts as excluded, but keeps its state until another one comes.
+        is_listed: the reason is that the machine file lists the machine of the node.
+        is_of_standby: the node has failed a test while the job trained. Such a test uses no device
+            for the links, so it can refute only its own findings.
+    """
+
+    evidence: str
+    step: int
+    symptom: Symptom | None = None
+    rank: int | None = None
+    slots: frozenset[Slot] = frozenset()
+    is_proven: bool = False
+    is_listed: bool = False
+    is_slow: bool = False
+    is_of_standby: bool = False
+
+    @property
+    def is_of_training(self) -> bool:
+        """Whether only the training has shown the fault, so that the node would pass a test."""
+        return self.symptom is not None or self.rank is not None
+
+
+class Machine(Struct, frozen=True):
+    """The machine on which a node runs, with its record from earlier jobs; see job/records.py.
+
+    Attributes:
+        name: its name for the scheduler. "": it is not known, so nothing is recorded.
+        evidence: why it is listed as excluded, for people; "" if it is not.
+        num_faults: how many root causes were on it.
+        usual_faults: how many the other machines have had on average while it trained with them.
+        needs_repair: it is listed for a reason that the node test cannot refute, such as a mount.
+    """
+
+    name: str = ""
+    evidence: str = ""
+    num_faults: int = 0
+    usual_faults: float = 0.0
+    needs_repair: bool = False
+
+
+class Move(NamedTuple):
+    """A rank that leaves its slot. If the target has a rank, that one moves the other way."""
+
+    rank: int
+    source: Slot
+    target: Slot
+
+
+class Exchange(Struct, frozen=True):
+    """Ranks that change their places, because a symptom has come twice; see members/exchange.py.
+
+    Attributes:
+        has_stayed: the symptom has come again on the hardware that the ranks have left.
+    """
+
+    finding: Finding
+    moves: tuple[Move, ...]
+    has_stayed: bool = False
+
+    @property
+    def sources(self) -> frozenset[Slot]:
+        """The slots that the ranks leave."""
+        return frozenset(move.source for move in self.moves)
+
+    @property
+    def is_within_nodes(self) -> bool:
+        """Whether the exchange compares devices, and not nodes."""
+        return self.moves[0].source.node == self.moves[0].target.node
+
+
+class Remedy(Enum):
+    """The remedy for a slow rank; see job/slow_remedies.py."""
+
+    NEW_PROCESS = "new process"
+    OTHER_NODE = "other node"  # a standby node takes all ranks of its node
+    READMIT = "readmit"  # it is slow on another node, too, so its old node may have ranks again
+
+
+class NodeStanding(Enum):
+    """The verdict of the job on a node; see job/machines.py."""
+
+    SUSPECT = "suspect"  # other nodes take its ranks
+    EXCLUDED = "excluded"
+    READMITTED = "readmitted"  # it may have ranks again
+
+
+class LinkResult(Struct, frozen=True):
+    """The result of the collective of two nodes.
+
+    Attributes:
+        problem: why it has failed, for people; "" if it has passed.
+        time_s: how long the transfer took, without the time to connect.
+        on_devices: it ran on accelerators, which transfer far more bytes than processors.
+    """
+
+    partner: str
+    problem: str = ""
+    time_s: float = 0.0
+    on_devices: bool = False
+
+
+class NodeResult(Struct, frozen=True):
+    """The results of a node in a node test.
+
+    Attributes:
+        links: in the order of the rounds. A link is left out if it could not be tested, for example
+            for lack of memory.
+        problem: which device computes wrongly or has failed, or which link the health checks have
+            found down, for people; "" if there is none.
+        note: why a link or a device could not be tested, for people. No decision depends on it.
+        has_untested_devices: a device could not be tested. It may be full, or dead.
+    """
+
+    links: tuple[LinkResult, ...] = ()
+    problem: str = ""
+    note: str = ""
+    has_untested_devices: bool = False
+
+
+class RankStack(Struct, frozen=True):
+    """The place in the code at which a rank was when its stack was read.
+
+    Attributes:
+        function: the innermost function of the user's code, or the collective that it has called.
+        place: the line of the user's code, as "data.py:7"; or "the end of the train function".
+        waits: the rank waits there for other ranks.
+        state: why there is no stack, as "stopped (SIGSTOP)"; "" if there is one.
+        stall_s: seconds since the last progress of the rank.
+        step: the number of steps that the rank has committed. None: its hang was injected.
+        in_section: see `events.WorkerExited`.
+    """
+
+    rank: int
+    function: str = ""
+    place: str = ""
+    waits: bool = False
+    state: str = ""
+    stall_s: float = 0.0
+    step: int | None = None
+    in_section: bool = False
+
+
+class ResumeKind(Enum):
+    """The source of the state of a resume point."""
+
+    INITIAL = "initial"  # no step was ever committed, so the job begins at step 0
+    MEMORY = "memory"  # living ranks have a copy of the state
+    DISK = "disk"  # the newest complete checkpoint on disk has the state
+
+
+class ResumePoint(Struct, frozen=True):
+    """A resume point: the step from which a generation continues, and the ranks that have its
+    state.
+
+    Attributes:
+        step: number of committed steps.
+        sources: ranks of the new generation that have the state of this step in memory.
+            Empty unless kind is MEMORY. All other ranks receive the state from them;
+            state/moving/routes.py says who sends to whom.
+        lost: shards that no rank has any more. This is why an older step has to do.
+        num_shards: the number of shards that `lost` counts in.
+        sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
+            has any of the shards is a source rank.
+        mismatch: the job returns to this step because the states of the ranks differed.
+        num_sections: the most sections after this step that a source rank has ended.
+        is_start: an earlier start of the job has made this step. The script may have other settings
+            now.
+        damaged_steps: newer checkpoints on disk that cannot be used.
+        report_step: the ranks report when they have committed this many steps, as they do for their
+            first step. The job has then passed the step of a fault. 0: nobody waits for that.
+    """
+
+    kind: ResumeKind
+    step: int
+    sources: Spans = ()
+    lost: Spans = ()
+    num_shards: int = 1
+    sharding_id: int = 0
+    mismatch: Mismatch | None = None
+    num_sections: int = 0
+    is_start: bool = False
+    damaged_steps: tuple[int, ...] = ()
+    report_step: int = 0
+
+    def __post_init__(self) -> None:
+        check_spans(self.sources)
+        check_spans(self.lost)
+
+    @classmethod
+    def in_memory(cls, step: int, source_ranks: Iterable[int]) -> ResumePoint:
+        """Return the resume point whose whole state each of these ranks has."""
+        return cls(ResumeKind.MEMORY, step, spans(from_ranks(source_ranks)))
+
+    @property
+    def source_ranks(self) -> tuple[int, ...]:
+        """The ranks of `sources`, ascending."""
+        return tuple(iterate(from_spans(self.sources)))
+
+
+class Member(Struct, frozen=True):
+    """A rank of a plan, with its slot and its process."""
+
+    rank: int
+    slot: Slot
+    worker: Worker
+
+
+class RankRun(NamedTuple):
+    """Consecutive ranks on one node, whose local ranks and workers' numbers are consecutive too.
+
+    Attributes:
+        local_rank, number: those of the first of these ranks.
+    """
+
+    node: str
+    local_rank: int
+    number: int
+    length: int
+
+
+def runs_of(members: Iterable[Member]) -> tuple[RankRun, ...]:
+    """Return the runs of members that are in the order of their ranks."""
+    runs: list[RankRun] = []
+    for member in members:
+        node, local_rank = member.slot
+        number, last = member.worker.number, runs[-1] if runs else None
+        if last and last[:3] == (node, local_rank - last.length, number - last.length):
+            runs[-1] = RankRun(*last[:3], last.length + 1)
+        else:
+            runs.append(RankRun(node, local_rank, number, 1))
+    return tuple(runs)
+
+
+class Plan(Struct, frozen=True, dict=True):
+    """The description of a generation.
+
+    Every node reads every plan. So a plan has about one entry for each node, and only the leader
+    expands it to a `Member` for each rank.
+
+    Attributes:
+        runs: the slots and the workers, in the order of the ranks 0..world_size-1.
+        store: (host, port) of the TCPStore of this generation.
+        resume_point: the resume point.
+        first_world_size: world size of the first generation, which determines the size of the
+            global batch for the whole job. With a mesh, it is the data-parallel size.
+        mesh: sizes of the axes (pp, dp, tp). Rank (p * dp + d) * tp + t is at (p, d, t). None if
+            the train function has asked for no mesh.
+        idle: slots with a living worker that have no place in the mesh.
+        parallel: the options from which the mesh was chosen.
+        donors: workers of idle slots that have a part of the state which no rank has. Each comes
+            with the rank that receives this part.
+        in_new_processes: workers that have trained before continue in new processes, because one of
+            them had too little memory for the recovery.
+        renewed: workers that do so because a symptom has come twice; see job/machines.py.
+        seed: a number that stays the same in this start of the job, and differs between jobs.
+    """
+
+    generation: int
+    runs: tuple[RankRun, ...]
+    store: tuple[str, int]
+    resume_point: ResumePoint
+    first_world_size: int = 0
+    mesh: tuple[int, int, int] | None = None
+    idle: tuple[Slot, ...] = ()
+    parallel: Parallel | None = None
+    donors: tuple[tuple[Worker, int], ...] = ()
+    in_new_processes: bool = False
+    renewed: tuple[Worker, ...] = ()
+    seed: int = 0
+
+    def __post_init__(self) -> None:
+        if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:
+            raise ValueError("impossible runs of ranks")
+        if self.mesh is not None and (min(self.mesh) < 1 or prod(self.mesh) != self.world_size):
+            raise ValueError("the mesh does not fit the number of ranks")
+        if not all(0 <= rank < self.world_size for _, rank in self.donors):
+            raise ValueError("a donor for a rank that does not exist")
+
+    @cached_property
+    def world_size(self) -> int:
+        return sum(run.length for run in self.runs)
+
+    @cached_property
+    def members(self) -> tuple[Member, ...]:
+        """The members of the plan, in the order of their ranks."""
+        everywhere = (member for node in self.nodes for member in self.members_on(node))
+        return tuple(sorted(everywhere, key=lambda member: member.rank))
+
+    @property
+    def nodes(self) -> KeysView[str]:
+        """The nodes that have a rank, in the order of their lowest ranks."""
+        return self._by_node.keys()
+
+    @property
+    def num_nodes(self) -> int:
+        return len(self._by_node)
+
+    def members_on(self, node: str) -> list[Member]:
+        """Return the members on that node, in the order of their ranks."""
+        return [
+            Member(first + i, Slot(node, run.local_rank + i), Worker(node, run.number + i))
+            for first, run in self._by_node.get(node, ())
+            for i in range(run.length)
+        ]
+
+    def ranks_on(self, node: str) -> tuple[int, ...]:
+        """Return the ranks on that node, ascending."""
+        runs = self._by_node.get(node, ())
+        return tuple([rank for first, run in runs for rank in range(first, first + run.length)])
+
+    def rank_of(self, worker: Worker) -> int | None:
+        """Return the rank of the worker in this plan, or None."""
+        for first, run in self._by_node.get(worker.node, ()):
+            if 0 <= (offset := worker.number - run.number) < run.length:
+                return first + offset
+        return None
+
+    def has_slot(self, slot: Slot) -> bool:
+        runs = self._by_node.get(slot.node, ())
+        return any(0 <= slot.local_rank - run.local_rank < run.length for _, run in runs)
+
+    @cached_property
+    def _by_node(self) -> dict[str, list[tuple[int, RankRun]]]:
+        """The runs of each node, each with its first rank."""
+        found: dict[str, list[tuple[int, RankRun]]] = {}
+        first = 0
+        for run in self.runs:
+            found.setdefault(run.node, []).append((first, run))
+            first += run.length
+        return found
+
+
+class StateCopy(Struct, frozen=True):
+    """A copy of the state that a worker can give.
+
+    Attributes:
+        step: number of committed steps in the copy.
+        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent) or
+            "memory" (a checkpoint in the memory of the node).
+        generation: the generation that restored or committed this state. A copy is useless if a
+            later generation continued from an older step. -1 means the generation of the report
+            that contains this copy.
+        shard, num_shards: which part of the state the copy has. Ranks with the same part are
+            replicas.
+        sharding_id: identifies the sharding metadata (state/moving/sharding.py) that says which
+            elements each shard has. Only shards with the same metadata make a complete state. 0:
+            the job has no mesh, and the copy has the whole state.
+        num_sections: the number of sections after the step that the copy includes. It is 0 for a
+            memory checkpoint, because the agent does not read these.
+    """
+
+    step: int
+    source: str = "live"
+    generation: int = -1
+    shard: int = 0
+    num_shards: int = 1
+    sharding_id: int = 0
+    num_sections: int = 0
+
+    def of(self, generation: int) -> StateCopy:
+        """Return the copy with this generation, if the report has not named one."""
+        return self if self.generation >= 0 else replace(self, generation=generation)
+
+
+class WorkerReport(Struct, frozen=True):
+    """A living worker, as its node reports it to a new leader.
+
+    Attributes:
+        status: the last status that the agent knows. READY also if the worker has left its
+            generation.
+        slot: None for a spare.
+        generation: the generation that the worker is in, or has left last; -1 before the first one.
+        step: number of committed steps that the node has heard of.
+        state_copies: the copies of the state that the worker has. Empty while it is in a
+            generation.
+    """
+
+    worker: Worker
+    status: Status
+    slot: Slot | None = None
+    generation: int = -1
+    step: int = 0
+    state_copies: tuple[StateCopy, ...] = ()
+
+
+class Outcome(Enum):
+    """How the job ended. The launcher and the documentation map each outcome to an exit code."""
+
+    DONE = "done"
+    TRAIN_FUNCTION_FAILED = "train function failed"
+    MISCONFIGURED = "misconfigured"  # the train function raised a ConfigError
+    UNRECOVERABLE = "unrecoverable"
+    NODE_LOST = "node lost"  # this node has lost the job, or the job has too few nodes
+    DRAINED = "drained"
+    NOT_SAVED = "not saved"  # the job has finished or stopped, but its newest step is not on disk
+    UNREADABLE = "unreadable"  # the storage does not deliver the checkpoint that the job needs
+    UNFIT = "unfit"  # this node never got a rank
+    SCRIPT_FAILED = "script failed"  # an unmodified script failed; the job has its exit code
+    SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
+
+
+def stop_reason(signum: int) -> str:
+    """Return the text for a request to stop. The signal 0 stands for `job.stop()`."""
+    return f"asked to stop by signal {signum}" if signum else "the script has called job.stop()"
+
+
+class Config(Struct, frozen=True):
+    """The options of the user. Times are in seconds.
+
+    Attributes:
+        min_world_size: the job never trains on fewer ranks. None: the user has not set it, and
+            `JobState.min_world_size` follows from the other options.
+        num_spares: number of spares on each node, for scripts with a train function.
+        replace: if False, the world shrinks at once instead of replacing a dead rank.
+        max_restarts: how often all processes of a script without a train function start again.
+        max_deaths_per_slot: a slot is excluded after this number of deaths without a committed
+            step.
+        max_generations_without_progress: the job ends after this number of generations without a
+            committed step.
+        interrupt_timeout_s: the least time that a rank has to leave its train function after an
+            abort. The limit is three usual steps if that is longer.
+        kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is
+            excluded.
+        start_timeout_s: the time from the first worker that reaches the train function to the last
+            one, at the start of the job. Late workers are killed and replaced. A recovery waits
+            this long for replacements without which the job cannot continue. None: the user has
+            set no limit; see job/late_workers.py.
+        rendezvous_timeout_s: how long a recovery waits for replacements, before the world shrinks.
+        last_source_timeout_s: extra time to leave the generation for ranks that have the only copy
+            of the state. If their node may not have heard of the generation, they get
+            orphan_timeout_s.
+        grace_s: the time from SIGTERM to SIGKILL. It also limits a drain.
+        persists: the job has a checkpoint directory.
+        makes_copies: the job makes checkpoints while it trains, in memory or on disk.
+        last_write_timeout_s: how long a finished job may take to write its last step to disk.
+        min_nodes, max_nodes: the option `--nnodes MIN:MAX`. With fewer nodes, the job waits and
+            keeps its state. Further nodes are standby nodes.
+        last_call_s: how long the start waits for further nodes, after min_nodes have joined.
+        min_nodes_timeout_s: the job ends if it has had fewer than min_nodes for this long.
+        grow_delay_s: a new node gets ranks at the earliest this long after the generation began.
+        orphan_timeout_s: how long a node without a lease may continue to train. If no rank of the
+            last generation can be reached, the next generation waits this long, because the old one
+            may still train.
+        lease_s: the time that the lease of a node lasts without a renewal.
+        node_test_timeout_s: the time in which a node must end its part of a node test. 0: the job
+            tests no nodes.
+    """
+
+    min_world_size: int | None = 1
+    num_spares: int = 1
+    replace: bool = True
+    max_restarts: int = 0
+    max_deaths_per_slot: int = 3
+    max_generations_without_progress: int = 3
+    interrupt_timeout_s: float = 5.0
+    kill_timeout_s: float = 10.0
+    start_timeout_s: float | None = START_S
+    rendezvous_timeout_s: float = 60.0
+    last_source_timeout_s: float = 30.0
+    grace_s: float = 30.0
+    persists: bool = False
+    makes_copies: bool = False
+    last_write_timeout_s: float = 1200.0
+    min_nodes: int = 1
+    max_nodes: int = 1
+    last_call_s: float = 30.0
+    min_nodes_timeout_s: float = 600.0
+    grow_delay_s: float = 30.0
+    orphan_timeout_s: float = 300.0
+    lease_s: float = 10.0
+    node_test_timeout_s: float = 0.0
+
+    @property
+    def start_s(self) -> float:
+        """The time in which a process is expected to start."""
+        return self.start_timeout_s or START_S
+
+    def check(self) -> None:
+        """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""
+        if self.min_world_size is not None and self.min_world_size < 1:
+            raise ConfigError("--min-world-size must be at least 1")
+        if self.num_spares < 0 or self.max_restarts < 0:
+            raise ConfigError("--spares and --max-restarts must not be negative")
+        if not 1 <= self.min_nodes <= self.max_nodes:
+            raise ConfigError("--nnodes must be MIN:MAX with 1 <= MIN <= MAX")
+        if min(self.interrupt_timeout_s, self.kill_timeout_s, self.grace_s) <= 0:
+            raise ConfigError("timeouts must be greater than 0 seconds")
+        if not self.interrupt_timeout_s < self.kill_timeout_s < self.rendezvous_timeout_s:
+            raise ConfigError(
+                "timeouts must be ordered: interrupt < kill < rendezvous; they are "
+                f"{self.interrupt_timeout_s:g} s, {self.kill_timeout_s:g} s and "
+                f"{self.rendezvous_timeout_s:g} s"
+            )
+
+
+Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
+"""A set of ranks that have the same copies of the state."""
+
+
+class WaitKind(Enum):
+    """The name of a wait. `events.ENDS_WAIT` has the event that ends each of them in time."""
+
+    NODES = "nodes"  # there are fewer nodes or ranks than the minimum
+    LAST_CALL = "last call"  # the start waits for nodes beyond the minimum
+    NEWER_STEP = "newer step"  # unreachable nodes may have a newer step than all others
+    ORPHANS = "orphans"  # the last generation may still train on unreachable nodes
+    NODE_TEST = "node test"  # the nodes test their links and their devices
+    NETWORK = "network"  # the job cannot train on the nodes that have passed, and tests again soon
+    WORKERS = "workers"  # workers have not reached the train function yet
+    RETURNED = "returned"  # the workers of a node that is back are still in their old generation
+    SCAN = "scan"  # a worker looks for the newest checkpoint on disk
+    STORE = "store"  # the TCPStore of the next generation is not open yet
+    RESTORE = "restore"  # the ranks restore the state
+    SCALE_UP = "scale-up"  # standby nodes are ready, but the generation is too young to end it
+    NEXT_TEST = "next test"  # the job trains, and tests its nodes without ranks from time to time
+    SAME_FAULT = "same fault"  # after an exchange, the other ranks get the time to fail, too
+    LEAVE = "leave"  # the ranks leave the aborted generation
+    LAST_SOURCE = "last source"  # the same, in the extra time for the only copies of the state
+    LAST_WRITE = "last write"  # the newest step is written to disk before the job ends
+    EXIT = "exit"  # processes end by themselves
+    KILL = "kill"  # processes end after SIGKILL
+
+
+class Wait(Struct, frozen=True):
+    """The wait of the coordinator. It has at most one at a time, and no other time limit.
+
+    Attributes:
+        text: completes the sentence "waiting until 12:04:10 for ...".
+        until_s: when the job gives up this wait; None if it has no time limit.
+    """
+
+    kind: WaitKind
+    text: str
+    until_s: float | None

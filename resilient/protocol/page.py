@@ -1,0 +1,357 @@
+"""The progress page: shared memory in which a worker shows its progress to the agent of its node.
+
+The training thread writes the page, and the agent reads it. No messages are needed, so a step costs
+only a few memory writes, and the agent can still read the page if the worker is stopped or never
+releases the GIL. The page is a memfd that the agent holds open, so its content survives the worker.
+
+The page has four parts:
+
+* The *progress words* are the step, the activity, the time of the last progress and similar
+  numbers. Each word is written with a single aligned 64-bit store. So a reader may see one word
+  that is newer than another one, which does no harm.
+* The *sight* says what the training thread does while it makes no progress. Another thread writes
+  it; see process/watcher.py.
+* The *times* of the newest steps say how long the rank has worked, and how long it has waited for
+  the other ranks.
+* The *records* and *areas* keep the small state of the rank at the last steps, such as its random
+  number generators. No other rank could provide this state after a fault. The next node has a copy
+  of this part; see peer_page.py.
+
+A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
+A write replaces the oldest record, but never the newest one of the step before. So the last two
+steps are always there, and if the worker is killed while it writes, only this write is lost.
+
+`pin` keeps the state of a step that is in a memory checkpoint for longer.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import struct
+import time
+import zlib
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from resilient.protocol.activity import Activity, Sight
+
+HEADER_BYTES = 4096
+AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
+NUM_RECORDS = 4
+NUM_PINS = 4  # further records
+MAX_STATE_BYTES = AREA_BYTES
+PAGE_BYTES = HEADER_BYTES + (NUM_RECORDS + NUM_PINS) * AREA_BYTES
+_SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
+
+# Indexes of the progress words.
+_GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
+_INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
+_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
+_IS_ONCE, _NUM_SHARDS = range(19, 21)
+
+# Index of the first record. A record has four words: sequence number, step, length, checksum.
+_RECORDS, _RECORD_WORDS = 256, 4
+_STARTS = range(_RECORDS, _RECORDS + (NUM_RECORDS + NUM_PINS) * _RECORD_WORDS, _RECORD_WORDS)
+_RECORD_STARTS, _PIN_STARTS = _STARTS[:NUM_RECORDS], _STARTS[NUM_RECORDS:]
+
+# index of the times of the newest steps, in rotation; each is a `StepTimes`
+_TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
+NUM_READABLE = 24
+"""Steps whose times can be read. The others may be overwritten at the same moment."""
+
+
+class StepTimes(NamedTuple):
+    """How a rank has spent the time of one step.
+
+    Attributes:
+        step: number of committed steps when these times were known. On a GPU, this is a step later.
+        data_ns: the rank waited for its batch, or loaded it.
+        compute_ns: the rank did all its other work.
+        wait_ns: the rank waited for the other ranks.
+        num_samples: samples that the rank has trained on.
+    """
+
+    step: int
+    data_ns: int
+    compute_ns: int
+    wait_ns: int
+    num_samples: int
+
+
+@dataclass(frozen=True)
+class Reading:
+    """The progress words at one moment.
+
+    All times are values of `time.monotonic_ns()`, which all processes of a machine share.
+
+    Attributes:
+        generation: -1 before the first generation.
+        step: the number of committed steps.
+        progress_ns: the time of the last sign of progress.
+        section: the name of the section that is running, or "".
+        section_timeout_ns: the hang timeout of this section. 0: the usual one.
+        ticks: the number of optimizer steps of an unmodified script.
+        persisted_step: the newest step with a complete checkpoint that this worker knows of, or
+            None.
+        fault_ns: the time of the last injected fault (`--inject`), or 0.
+        injections_fired: the injected faults that have happened in this worker. Bit i stands for
+            the i-th option `--inject`.
+        commit_ns: the time of the last commit, or 0.
+        total_steps: the step with which the training loop will end; 0 if it is not known.
+        loss: the newest value of `job.log(loss=...)`, if there is a finite one.
+        is_once: the worker is in a section that does not run again after a fault.
+        num_shards: the number of different parts of the state; 0 before it is protected.
+    """
+
+    generation: int
+    step: int
+    activity: Activity
+    progress_ns: int
+    section: str
+    section_timeout_ns: int
+    ticks: int
+    persisted_step: int | None
+    fault_ns: int
+    injections_fired: int
+    commit_ns: int
+    total_steps: int
+    loss: float | None
+    is_once: bool
+    num_shards: int
+
+    @property
+    def step_ns(self) -> int:
+        """The time of the last step, or 0. For an unmodified script, it is the time of the last
+        progress."""
+        return self.commit_ns or (self.progress_ns if self.ticks else 0)
+
+    def fault_age_s(self, now_ns: int) -> float | None:
+        """Return the age of an injected fault, unless the worker has committed a step since."""
+        return (now_ns - self.fault_ns) / 1e9 if self.fault_ns > self.commit_ns else None
+
+
+class Page:
+    """One progress page. The agent creates it, and the worker maps the same memory."""
+
+    def __init__(self, fd: int) -> None:
+        """Map the memory behind the file descriptor. `close` also closes the descriptor."""
+        self.fd = fd
+        self._map = mmap.mmap(fd, PAGE_BYTES)
+        self._words = memoryview(self._map)[:HEADER_BYTES].cast("q")
+
+    @classmethod
+    def create(cls, name: str = "worker") -> Page:
+        fd = os.memfd_create(f"resilient-{name}", os.MFD_CLOEXEC)
+        os.ftruncate(fd, PAGE_BYTES)
+        page = cls(fd)
+        page._words[_GENERATION] = -1
+        page._words[_PERSISTED] = -1
+        page._words[_PROGRESS_NS] = time.monotonic_ns()
+        page.set_loss(None)
+        return page
+
+    def close(self) -> None:
+        self._words.release()
+        self._map.close()
+        os.close(self.fd)
+
+    # ------------------------------------------------------------ writer (the worker)
+
+    def enter(self, generation: int) -> None:
+        self._words[_GENERATION] = generation
+
+    def act(self, activity: Activity) -> None:
+        """Set the activity. This counts as progress."""
+        self._words[_ACTIVITY] = activity
+        self._words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def progress(self) -> None:
+        self._words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def commit(self, step: int) -> None:
+        """Record a commit. step: the number of committed steps, including this one."""
+        now = time.monotonic_ns()
+        self._words[_STEP] = step
+        self._words[_COMMIT_NS] = now
+        self._words[_PROGRESS_NS] = now
+
+    def add_times(self, times: StepTimes) -> None:
+        """Show the times of the step that is about to be committed."""
+        first = _TIMES + _TIMES_WORDS * (times.step % _NUM_TIMES)
+        for index, value in enumerate(times, first):
+            self._words[index] = value
+
+    def set_step(self, step: int) -> None:
+        """Set the number of committed steps after a restore, which is not a commit."""
+        self._words[_STEP] = step
+
+    def set_total_steps(self, num_steps: int) -> None:
+        self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+
+    def set_once(self, is_once: bool) -> None:
+        self._words[_IS_ONCE] = is_once
+
+    def set_num_shards(self, num_shards: int) -> None:
+        self._words[_NUM_SHARDS] = num_shards
+
+    def set_loss(self, loss: float | None) -> None:
+        bits = struct.pack("d", math.nan if loss is None else loss)
+        (self._words[_LOSS],) = struct.unpack("q", bits)
+
+    def tick(self) -> None:
+        """Count an optimizer step of an unmodified script."""
+        self._words[_TICKS] += 1
+        self._words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def enter_section(self, name: str, timeout_ns: int) -> None:
+        self._write_text(_SECTION_OFFSET, name)
+        self._words[_SECTION_NS] = timeout_ns
+        self.act(Activity.SECTION)
+
+    def leave_section(self, activity: Activity) -> None:
+        self._write_text(_SECTION_OFFSET, "")
+        self._words[_SECTION_NS] = 0
+        self.act(activity)
+
+    def show(self, sight: Sight) -> None:
+        self._write_text(_PLACE_OFFSET, sight.place)
+        self._words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
+        self._words[_WAITED_MS] = int(1e3 * sight.waited_s)
+        self._words[_IS_DEBUGGED] = sight.is_debugged
+        self._words[_IS_IN_VOTE] = sight.is_in_vote
+        self._words[_WAITS_FOR_DATA] = sight.waits_for_data
+        self._words[_LOOKED_NS] = int(1e9 * sight.looked_s)
+
+    def _write_text(self, offset: int, text: str) -> None:
+        data = text.encode(errors="replace")[: _TEXT_BYTES - 1]
+        self._map[offset : offset + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
+
+    def set_persisted(self, step: int) -> None:
+        self._words[_PERSISTED] = step
+
+    def mark_fault(self, injection: int) -> None:
+        """Record that an injected fault is about to happen. injection: its position among the
+        options `--inject`."""
+        self._words[_INJECTIONS] |= 1 << injection
+        self._words[_FAULT_NS] = time.monotonic_ns()
+
+    def keep(self, step: int, data: bytes) -> int | None:
+        """Keep the small state of the rank at a step.
+
+        Returns:
+            The number of its area. None: it is larger than MAX_STATE_BYTES, and is not kept.
+        """
+        if len(data) > MAX_STATE_BYTES:
+            return None
+        words = self._words
+        oldest_first = sorted(_RECORD_STARTS, key=words.__getitem__)
+        before = [its for its in oldest_first if words[its] and words[its + 1] == step - 1]
+        words[_SEQUENCE] += 1
+        record = oldest_first[before[-1:] == oldest_first[:1]]
+        self._write(record, words[_SEQUENCE], step, data)
+        return record
+
+    def _write(self, record: int, sequence: int, step: int, data: bytes) -> None:
+        words, start = self._words, _area_of(record)
+        words[record] = 0  # the record is invalid while it is being written
+        self._map[start : start + len(data)] = data
+        words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
+        words[record] = sequence
+
+    def pin(self, step: int, data: bytes, others: Collection[int] = ()) -> int | None:
+        """Keep the state of a step that is in a memory checkpoint. Return the same as `keep`.
+
+        Args:
+            others: further steps of which the node has a memory checkpoint. If they are pinned,
+                they stay so.
+        """
+        if len(data) > MAX_STATE_BYTES:
+            return None
+        pinned = [(self._words[its + 1] in others, self._words[its], its) for its in _PIN_STARTS]
+        _, _, record = min((bool(age) and is_kept, age, its) for is_kept, age, its in pinned)
+        self._write(record, max(age for _, age, _ in pinned) + 1, step, data)
+        for other in _PIN_STARTS:
+            if other != record and self._words[other + 1] == step:
+                self._words[other] = 0  # one step must not take the places of the others
+        return record
+
+    # ------------------------------------------------------------ reader (agent, next worker)
+
+    def read(self) -> Reading:
+        words = self._words
+        section = self._text(_SECTION_OFFSET) if words[_ACTIVITY] == Activity.SECTION else ""
+        activity = words[_ACTIVITY]
+        persisted = words[_PERSISTED]
+        (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
+        return Reading(
+            generation=words[_GENERATION],
+            step=words[_STEP],
+            activity=Activity(activity) if 0 <= activity <= 8 else Activity.STARTING,
+            progress_ns=words[_PROGRESS_NS],
+            section=section,
+            section_timeout_ns=words[_SECTION_NS],
+            ticks=words[_TICKS],
+            persisted_step=None if persisted < 0 else persisted,
+            fault_ns=words[_FAULT_NS],
+            injections_fired=words[_INJECTIONS],
+            commit_ns=words[_COMMIT_NS],
+            total_steps=words[_TOTAL_STEPS],
+            loss=loss if math.isfinite(loss) else None,
+            is_once=bool(words[_IS_ONCE]),
+            num_shards=words[_NUM_SHARDS],
+        )
+
+    def sight(self) -> Sight:
+        words = self._words
+        if not words[_LOOKED_NS]:
+            return Sight()
+        times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
+        kinds = bool(words[_IS_IN_VOTE]), bool(words[_WAITS_FOR_DATA])
+        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET), *kinds)
+
+    def _text(self, offset: int) -> str:
+        return self._map[offset : offset + _TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")
+
+    def step_times(self, after: int) -> list[StepTimes]:
+        """Return the times of the committed steps after that one, of the newest `NUM_READABLE`."""
+        newest, found = self._words[_STEP], []
+        for step in range(max(after, newest - NUM_READABLE) + 1, newest + 1):
+            first = _TIMES + _TIMES_WORDS * (step % _NUM_TIMES)
+            times = StepTimes(*self._words[first : first + _TIMES_WORDS])
+            if times.step == step:
+                found.append(times)
+        return found
+
+    def kept(self, step: int) -> bytes | None:
+        """Return the newest small state of the rank at this step, or None if there is no intact
+        copy."""
+        return next(self.all_kept(step), None)
+
+    def all_kept(self, step: int) -> Iterator[bytes]:
+        """Yield the intact small states of the rank at this step, newest first."""
+        for record in sorted(_STARTS, key=self._words.__getitem__, reverse=True):
+            if (data := self._read_record(record, step)) is not None:
+                yield data
+
+    def all_pinned(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the area, the step and the small state of each intact pin, oldest first."""
+        for record in sorted(_PIN_STARTS, key=self._words.__getitem__):
+            step = self._words[record + 1]
+            if (data := self._read_record(record, step)) is not None:
+                yield record, step, data
+
+    def _read_record(self, record: int, step: int) -> bytes | None:
+        sequence, its_step, length, checksum = self._words[record : record + _RECORD_WORDS]
+        if sequence <= 0 or its_step != step or not 0 <= length <= MAX_STATE_BYTES:
+            return None
+        start = _area_of(record)
+        data = bytes(self._map[start : start + length])
+        return data if zlib.crc32(data) == checksum else None
+
+
+def _area_of(record: int) -> int:
+    """Return the position of the first byte in the area of a record."""
+    return HEADER_BYTES + _STARTS.index(record) * AREA_BYTES

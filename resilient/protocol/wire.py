@@ -1,0 +1,295 @@
+"""The messages between an agent and its workers, and how they become bytes.
+
+An agent and its workers exchange datagrams. Each datagram is one message in MessagePack. A worker
+sends the same events that the coordinator receives (protocol/events.py), and it gets some effects
+unchanged. This module defines the other messages, which never leave the node. It has no sockets.
+
+msgspec checks the type of every field when it decodes. Bytes that do not fit raise `WireError`.
+Nothing is pickled.
+"""
+
+from __future__ import annotations
+
+from typing import Union
+
+import msgspec
+
+from resilient.errors import ResilientError
+from resilient.protocol import events
+from resilient.protocol.events import Message as Message
+from resilient.protocol.model import ResumePoint, Worker
+
+MAX_MESSAGE_BYTES = 160_000
+"""A SEQPACKET socket refuses 220 kB. Long texts are shortened, so that messages stay well below
+this."""
+
+SELF = Worker("", -1)
+"""The name by which a worker calls itself in its events. The agent replaces any name by that of
+the worker at the other end of the socket, so that no worker can speak for another one."""
+
+
+def checkpoint_name(step: int) -> str:
+    """Return the name of a checkpoint's directory. Workers create it, and the agent prints it."""
+    return f"step-{step:08d}"
+
+
+class WireError(ResilientError):
+    """The bytes are not a valid message."""
+
+
+# ---------------------------------------------------------------- worker -> agent
+
+
+class CannotRehearse(Message, frozen=True):
+    """A spare could not run this train function with a fake process group."""
+
+
+class TrainsOn(Message, frozen=True):
+    """Rank 0 describes its device and its back end, for the line at the start of a job."""
+
+    description: str
+
+
+class HandlesStop(Message, frozen=True):
+    """The script reacts to these signals by itself. It needs a `StopNotice`, and some time."""
+
+    signums: tuple[int, ...]
+
+
+class CollectiveFound(Message, frozen=True):
+    """The answer to `FindCollective`: a name such as "all_reduce", or "" if none is known."""
+
+    name: str
+
+
+class Imported(Message, frozen=True):
+    """The modules that the script has imported, and the environment variables that it has set."""
+
+    modules: tuple[str, ...]
+    environment: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+class NetworkVariables(Message, frozen=True):
+    """The environment variables for the network that the script has set before its train function.
+    The node test needs them."""
+
+    values: dict[str, str]
+
+
+class ConnectToNextNode(Message, frozen=True):
+    """Open a connection to the peer page of this rank. The answer is `NextNode`."""
+
+    generation: int
+
+
+# ---------------------------------------------------------------- agent -> worker
+
+
+class Start(Message, frozen=True):
+    """Enter this generation.
+
+    If another process had the rank before, the progress page of that process is attached as a file
+    descriptor. It has the small state of the rank.
+
+    Attributes:
+        environment: the environment variables of the generation, such as RANK and MASTER_ADDR.
+        resume_point: the resume point: the step from which the generation continues, and the ranks
+            that have it.
+        first_world_size: the world size of the first generation, from which the size of the
+            global batch follows. 0: this is the first generation.
+        injections: the faults to inject that are still to happen (`--inject`).
+        mesh: the sizes of the axes (pp, dp, tp), or None if the train function needs no mesh.
+        donors: for each `Donate` of this generation, in order, the rank that receives the state.
+        in_new_process: a worker that has called the train function before continues in a new
+            process.
+        has_next_node: another node of the generation keeps a peer page for this rank.
+        seed: see `Plan`.
+    """
+
+    generation: int
+    rank: int
+    local_rank: int
+    world_size: int
+    store_host: str
+    store_port: int
+    resume_point: ResumePoint
+    environment: dict[str, str]
+    first_world_size: int = 0
+    injections: tuple[str, ...] = ()
+    mesh: tuple[int, int, int] | None = None
+    donors: tuple[int, ...] = ()
+    in_new_process: bool = False
+    has_next_node: bool = False
+    seed: int = 0
+
+
+class NextNode(Message, frozen=True):
+    """The answer to `ConnectToNextNode`. The connection is attached, if there is one."""
+
+    generation: int
+
+
+class LendRecords(Message, frozen=True):
+    """The attached page has small state of this step, which any rank may lack.
+
+    `Start` or `Donate` follows.
+    """
+
+    step: int
+
+
+class Donate(Message, frozen=True):
+    """Send your part of the state to a rank of this generation, and continue to wait.
+
+    An idle process gets this message, because the mesh has no place for it. It does not answer.
+
+    donor: the number of this transfer, see `Start.donors`.
+    """
+
+    generation: int
+    donor: int
+    store_host: str
+    store_port: int
+    resume_point: ResumePoint
+
+
+class Abort(Message, frozen=True):
+    """Close all connections of this generation and of older ones, and leave the train function."""
+
+    generation: int
+    reason: str
+
+
+class Pause(Message, frozen=True):
+    """Abort this generation at the next point at which this loses no step."""
+
+    generation: int
+
+
+class LeaveRandom(Message, frozen=True):
+    """Write the small state of a rank, which may not have done so itself.
+
+    It becomes a part of the checkpoint for which `Persist` follows. The progress page of
+    the rank is attached, as with `Start`.
+
+    is_peer_page: its peer page is attached instead, which may lack the newest record.
+    """
+
+    step: int
+    is_peer_page: bool = False
+
+
+class FindCollective(Message, frozen=True):
+    """The job hangs. Report which collective of this generation has begun but not ended."""
+
+
+class StopNotice(Message, frozen=True):
+    """The node was asked to stop by this signal, and waits for the script."""
+
+    signum: int
+
+
+class MayPersist(Message, frozen=True):
+    """Allow or forbid checkpoints. They are forbidden while the lease of the node may have
+    ended."""
+
+    allowed: bool
+
+
+class Rehearsal(msgspec.Struct, frozen=True):
+    """The rank that a spare pretends to be. The attributes are those of `Start`."""
+
+    generation: int
+    first_world_size: int
+    environment: dict[str, str]
+
+
+class Import(Message, frozen=True):
+    """Import these modules while you wait, because the train function needs them. Then rehearse."""
+
+    modules: tuple[str, ...]
+    rehearsal: Rehearsal | None = None
+
+
+class ReturnFromMain(Message, frozen=True):
+    """Every rank has finished, so return from the train function to the script."""
+
+
+class EndScript(Message, frozen=True):
+    """The job has ended for another reason. Raise your own error again, or exit with this code.
+
+    is_error_shown: another rank of the node prints the traceback of the same error.
+    """
+
+    exit_code: int
+    reason: str
+    is_error_shown: bool = False
+
+
+FromWorker = Union[
+    events.WorkerReady,
+    events.WorkerJoined,
+    events.WorkerRestored,
+    events.WorkerStepped,
+    events.WorkerInterrupted,
+    events.WorkerFailed,
+    events.WorkerFinished,
+    events.Persisted,
+    events.DrainRequested,
+    CannotRehearse,
+    TrainsOn,
+    HandlesStop,
+    Imported,
+    NetworkVariables,
+    CollectiveFound,
+    ConnectToNextNode,
+]
+FromAgent = Union[
+    Start,
+    NextNode,
+    LendRecords,
+    Donate,
+    Abort,
+    Pause,
+    LeaveRandom,
+    events.Persist,
+    events.ScanCheckpoints,
+    FindCollective,
+    MayPersist,
+    StopNotice,
+    ReturnFromMain,
+    EndScript,
+    Import,
+]
+
+_encoder = msgspec.msgpack.Encoder()
+_from_worker = msgspec.msgpack.Decoder(FromWorker)
+_from_agent = msgspec.msgpack.Decoder(FromAgent)
+
+
+def encode(message: Message) -> bytes:
+    """Return the message as a datagram.
+
+    Raises:
+        WireError: the message is larger than MAX_MESSAGE_BYTES.
+    """
+    data = _encoder.encode(message)
+    if len(data) > MAX_MESSAGE_BYTES:
+        raise WireError(f"a {type(message).__name__} of {len(data)} bytes is too large to send")
+    return data
+
+
+def decode_from_worker(data: bytes) -> FromWorker:
+    """Return the message. Raise WireError if it is not one from a worker."""
+    try:
+        return _from_worker.decode(data)
+    except msgspec.DecodeError as error:
+        raise WireError(f"not a message from a worker: {error}") from None
+
+
+def decode_from_agent(data: bytes) -> FromAgent:
+    """Return the message. Raise WireError if it is not one from an agent."""
+    try:
+        return _from_agent.decode(data)
+    except msgspec.DecodeError as error:
+        raise WireError(f"not a message from an agent: {error}") from None

@@ -1,0 +1,83 @@
+"""Keeps a job from overwriting the checkpoints of an earlier start. Only rank 0 runs this code.
+
+A job never discards a training by itself. So it begins at step 0 only if the directory has no
+checkpoint. If it continues from an older checkpoint, it moves the newer ones aside. They would
+otherwise be overwritten, or be taken for the progress of this job.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+from resilient.errors import CheckpointUnreadable, ConfigError
+from resilient.protocol.model import ResumePoint
+from resilient.protocol.startup import CheckpointOptions
+from resilient.state.places.checkpoint_files import step_dir, steps_in
+from resilient.state.protect import disk_module
+from resilient.stderr import say
+
+MAX_LISTED = 10
+"""The largest number of steps that one line lists."""
+
+
+def check_beginning(options: CheckpointOptions) -> None:
+    """Check that the job may begin at step 0.
+
+    Raises:
+        ConfigError: the checkpoint of `--resume-from` does not exist.
+        CheckpointUnreadable: the directory cannot be read, or has a checkpoint after all.
+    """
+    steps, chosen = steps_in(options.directory), options.chosen_step()
+    if chosen and chosen not in steps:
+        found = f"choose one of its steps ({_listed(steps)})" if steps else "it has none at all"
+        raise ConfigError(
+            f"--resume-from {chosen}: {options.directory} has no such checkpoint: {found}"
+        )
+    if steps:
+        path = step_dir(options.directory, steps[0])
+        raise CheckpointUnreadable(f"rank 0 finds {path}, but not every node does", step=steps[0])
+
+
+def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
+    """Move the checkpoints aside that are newer than the restored step, if the job has chosen not
+    to use them.
+
+    Raises:
+        CheckpointUnreadable: the directory cannot be changed.
+    """
+    is_chosen = bool(options.chosen_step())
+    if is_chosen or point.damaged_steps:
+        try:
+            if newer := [step for step in steps_in(options.directory) if step > point.step]:
+                place = disk_module().set_aside(options.directory, newer, point.step)
+                say(f"the newer checkpoints (step {_listed(newer)}) are now in {place}")
+            if is_chosen:
+                options.marker.write_text(options.command)
+        except OSError as error:
+            problem = f"the checkpoints after step {point.step} cannot be moved aside: {error}"
+            raise CheckpointUnreadable(problem, step=point.step) from None
+    elif point.is_start and options.resume_from:
+        say(
+            f"this command has gone back to step {options.resume_from} before, so it continues "
+            f"from step {point.step}. To go back again, remove {options.marker}"
+        )
+    if point.is_start and not options.resume_from:
+        _forget_choice(options)
+
+
+def finish(options: CheckpointOptions, last_step: int) -> None:
+    """Let `--resume-from` go back again if the training that it has begun is complete on disk."""
+    if options.resume_from and os.path.isdir(step_dir(options.directory, last_step)):
+        _forget_choice(options)
+
+
+def _forget_choice(options: CheckpointOptions) -> None:
+    with suppress(OSError):
+        options.marker.unlink()
+
+
+def _listed(steps: list[int]) -> str:
+    """Return the newest of these steps as text, in rising order."""
+    newest = sorted(steps)[-MAX_LISTED:]
+    return "..., " * (len(steps) > MAX_LISTED) + ", ".join(map(str, newest))

@@ -1,0 +1,266 @@
+"""Keeps parameters and optimizer state that differ between the ranks of a job without a mesh.
+
+**If these tensors differ between the ranks, the state of each rank is a shard.** Examples are ZeRO,
+optimizers that keep the momentum of each parameter on one rank, local SGD, and a module that only
+rank 0 has. The same holds for the large values of other objects; see rank_state.py. The ranks find
+this out by comparing checksums, first at the start and before they commit the first step. From then
+on, each rank has its own part of the state; see parts.py. A new process learns this from the resume
+point.
+
+On the same number of ranks, each rank gets its old shard as a whole. On another number, each rank
+begins with one of the old shards, and also gets the optimizer state that only other ranks had.
+Usually, only the code of the optimizer knows which rank needs the state of a parameter now. So all
+ranks get it, and a rank drops it when the parameter has changed and this state has not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+import msgspec
+from torch import Tensor
+
+from resilient.errors import ConfigError
+from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
+from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
+from resilient.state.gather import gather, gather_words
+from resilient.state.moving.reshard import reshard
+from resilient.state.moving.reshard_plan import TensorLayout, whole
+from resilient.state.moving.sharding import Layouts
+from resilient.state.moving.transfer import Link
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import object_of, without
+from resilient.state.small.buffers import PREFIX
+from resilient.state.snapshot import StateSnapshot, Tensors
+
+_COPY_AFTER_DDP = (
+    "To avoid this, copy the model after DistributedDataParallel has made its weights equal, or "
+    "use one seed on all ranks"
+)
+_COPY_ON_ALL_RANKS = "To avoid this, keep and update this copy of the model on all ranks"
+
+
+class _TensorSummary(NamedTuple):
+    """A tensor of one rank. The shape (-1,) stands for an optimizer with its own format."""
+
+    checksum: int
+    dtype: str
+    shape: tuple[int, ...]
+
+
+_Survey = dict[str, dict[int, _TensorSummary]]
+"""For each tensor, what each rank has of it."""
+
+
+class UnusedStates:
+    """Watches the restored optimizer state, because this rank may not use all of it."""
+
+    def __init__(self, registry: ProtectedObjects) -> None:
+        self._candidates = [
+            (entry.keeper.state, param, checksum(sample_of(param)), _checksums_in(state))
+            for entry in registry.optimizers
+            for param in entry.params
+            if (state := entry.keeper.state.get(param)) is not None
+        ]
+
+    def drop(self) -> None:
+        """Drop the optimizer state that has not changed with its parameter."""
+        candidates, self._candidates = self._candidates, []
+        for states, param, of_param, of_state in candidates:
+            if checksum(sample_of(param)) == of_param:
+                self._candidates.append((states, param, of_param, of_state))
+            elif _checksums_in(states.get(param)) == of_state:
+                del states[param]
+
+
+def find_difference(
+    registry: ProtectedObjects,
+    group: Any,
+    unused: UnusedStates | None,
+    *,
+    is_first: bool,
+    is_start: bool,
+    has_ddp: bool,
+) -> str:
+    """Compare the tensors of all ranks. Return a line that names a difference, or "". Collective.
+
+    Args:
+        unused: drops its state if there is a difference.
+        is_first: the ranks have not made a step together since the last comparison of all values.
+            Otherwise, samples are compared.
+        is_start: the job has made no step yet.
+        has_ddp: the script has a DDP module. So it has left parameters out on purpose.
+
+    Raises:
+        ConfigError: the script has forgotten DDP.
+    """
+    summary = _summarize_live(registry, is_sample=not is_first)
+    digests = gather_words([digest_of(msgspec.msgpack.encode(sorted(summary.items())))], group)
+    if all(its == digests[0] for its in digests):
+        return ""
+    if unused is not None:
+        unused.drop()
+    survey = _survey({group.rank(): _summarize_live(registry, is_sample=not is_first)}, group)
+    conflicts = _conflicts(survey)
+    trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
+    for name, param in registry.parameters.items() if is_first and not has_ddp else ():
+        if name in conflicts and id(param) in trained:
+            raise ConfigError(
+                f"{name} differs between the ranks: wrap the model in DistributedDataParallel. "
+                "For local steps, use its no_sync()"
+            )
+    partial = (key for key, its in survey.items() if len(its) < group.size())
+    name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey)
+    sentences = [shard_line(name, registry.of_some)]
+    if is_start and _is_copy(name, registry, survey, trained):
+        sentences.append(_COPY_AFTER_DDP if name in conflicts else _COPY_ON_ALL_RANKS)
+    if limit:
+        sentences.append(f"On another number of ranks, {limit}")
+    return ". ".join(sentences)
+
+
+def _is_copy(name: str, registry: ProtectedObjects, survey: _Survey, trained: set[int]) -> bool:
+    """Return whether an untrained parameter has the bits of a trained one on some rank.
+
+    Args:
+        trained: the ids of the parameters that an optimizer has.
+    """
+    keys = [key for key, param in registry.parameters.items() if id(param) in trained]
+    of_model = {pair for key in keys for pair in survey[key].items()}
+    is_untrained = name in registry.parameters and name not in keys
+    return is_untrained and not of_model.isdisjoint(survey[name].items())
+
+
+def shard_line(key: str, of_some: Collection[str]) -> str:
+    """Return the line which says that this tensor or value makes the state of each rank a shard."""
+    name = object_of(key.removeprefix(PREFIX))
+    cause = f"{key.partition(' #')[0]} differs between the ranks"  # see `ModuleBuffers`
+    return (
+        f"{f'only some ranks have {name}' if name in of_some else cause}, so the state of each "
+        "rank is a shard. Each checkpoint has the state of every rank, and a killed rank makes the "
+        "job repeat the steps since its newest memory checkpoint"
+    )
+
+
+def spread(
+    registry: ProtectedObjects,
+    parts: Mapping[int, StateSnapshot],
+    num_old: int,
+    group: Any,
+    link: Link,
+    nodes: Sequence[int],
+    note: Callable[[str], None],
+) -> None:
+    """Move the optimizer state that only some of the old ranks had. Collective.
+
+    Args:
+        registry: its objects have the shard with which this rank begins.
+        parts: the old parts that this rank has, by their rank.
+        num_old: the old number of ranks.
+
+    Raises:
+        ConfigError: some state fits only the old number of ranks.
+    """
+    summaries, trees = {}, []
+    states: Tensors = {}
+    for rank, part in parts.items():
+        of_all = without(part, registry.of_some).parameters
+        summaries[rank] = _summarize(registry, of_all | part.states, part.others)
+        trees.append({entry.name: part.tree[entry.name][1] for entry in registry.optimizers})
+    survey = _survey(summaries, group)
+    limit, is_fatal = _limit(registry, survey)
+    message = f"the number of ranks has changed from {num_old} to {len(nodes)}, so {limit}"
+    if is_fatal:
+        raise ConfigError(f"{message}. Start it with {num_old} ranks")
+    if limit and link.host.rank() == 0:
+        note(message)
+    old, new = Layouts({}, {}), {}
+    for key, by_rank in survey.items():
+        if len(by_rank) < num_old:
+            _, dtype, shape = by_rank[min(by_rank)]
+            grid = whole(shape, sorted(by_rank))
+            old.tensors[key] = TensorLayout(dtype, dtype_of(dtype).itemsize, grid)
+
+    def get(key: str, kind: str) -> Tensor:
+        if (its := old.tensors.get(key)) is None:
+            return states[key]
+        new[key] = registry.memory_for("states", key, dtype_of(its.dtype), its.grid.shape, kind)
+        return new[key]
+
+    trees = [its for data in gather(encode(trees), group) for its in decode(data)]
+    for entry in registry.optimizers:
+        entry.read()
+        states |= entry.states
+        # A rank that does not keep the state of a parameter may have an empty dict for it.
+        found = (pair for its in trees for pair in its[entry.name] if type(pair[0]) is int)
+        fullest = dict(sorted(found, key=lambda pair: len(pair[1])))
+        kept = {id(param) for its in entry.keeper.param_groups for param in its["params"]}
+        for index, node in fullest.items():
+            entry.keeper.state.pop(param := entry.params[index], None)
+            if id(param) in kept:
+                entry.keeper.state[param] = unpack(node, get)
+    held = {rank: dict(part.states) for rank, part in parts.items()}
+    reshard(old, held, new, group, nodes=nodes, link=link)
+
+
+def _checksums_in(state: Any) -> Node:
+    """Return the optimizer state of a parameter, with checksums in place of its tensors."""
+    return pack(state, "state", lambda path, tensor: str(checksums_of({path: tensor})))
+
+
+def _summarize_live(registry: ProtectedObjects, *, is_sample: bool) -> dict[str, _TensorSummary]:
+    """Describe the parameters and the optimizer state as they are now."""
+    tensors = dict(registry.parameters)
+    for entry in registry.optimizers:
+        entry.read()
+        tensors |= entry.states
+    others = registry.read_metadata()[1] if registry.own_formats else {}
+    extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
+    return _summarize(registry, tensors, others, is_sample=is_sample) | extra
+
+
+def _summarize(
+    registry: ProtectedObjects, tensors: Tensors, others: Tensors, *, is_sample: bool = False
+) -> dict[str, _TensorSummary]:
+    """Describe the tensors, and the optimizers with their own format, which are in `others`."""
+    sums = checksums_of({k: sample_of(t) for k, t in tensors.items()} if is_sample else tensors)
+    found = {
+        k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,)) for k, t in tensors.items()
+    }
+    for name in registry.own_formats:
+        sums = checksums_of({k: t for k, t in others.items() if k.startswith(f"{name}.")})
+        found[name] = _TensorSummary(digest_of(encode(sorted(sums.items()))), "", (-1,))
+    return found
+
+
+def _survey(own: dict[int, dict[str, _TensorSummary]], group: Any) -> _Survey:
+    """Return what all ranks have, given the summaries of some ranks. Collective."""
+    found: _Survey = {}
+    for data in gather(msgspec.msgpack.encode(own), group):
+        by_rank = msgspec.msgpack.decode(data, type=dict[int, dict[str, _TensorSummary]])
+        for rank, summaries in by_rank.items():
+            for key, summary in summaries.items():
+                found.setdefault(key, {})[rank] = summary
+    return found
+
+
+def _conflicts(survey: _Survey) -> list[str]:
+    """Return the tensors of which the ranks have different values."""
+    return [key for key, by_rank in survey.items() if len(set(by_rank.values())) > 1]
+
+
+def _limit(registry: ProtectedObjects, survey: _Survey) -> tuple[str, bool]:
+    """Return what is lost on another number of ranks, or "", and whether the job must end then.
+
+    State with another shape than the parameters may be a slice, whose size depends on this number.
+    """
+    shapes = {(), *(tuple(param.shape) for param in registry.parameters.values())}
+    conflicts = _conflicts(survey)
+    for key in conflicts:
+        if any(its.shape not in shapes for its in survey[key].values()):
+            return f"the job cannot continue, because only the optimizer can divide {key}", True
+    if conflicts:
+        return f"each rank keeps its own {conflicts[0]}, and that of a missing rank is lost", False
+    return "", False

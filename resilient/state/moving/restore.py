@@ -1,0 +1,540 @@
+"""Restores the objects of a new generation from the parts that its ranks have of the old state.
+
+Every job takes this one path, whatever its layout, and wherever its state comes from:
+
+1. **Describe.** Each rank tells all others which parts it can give: its own, those of idle
+   processes, and those in the memory of its node. If the job continues from disk, one rank has read
+   each part first. From these offers, each rank computes the same choice.
+2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
+   keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
+   mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
+3. **Load.** The part goes into the objects, and each rank gets its own small state.
+
+On a new mesh, a rank frees each old tensor as soon as the tensor has moved. So the rank never has
+two parts on its device. A further fault during such a change returns the job to a memory
+checkpoint.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import msgspec
+
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient.protocol.resume_point import lost_text
+from resilient.state.encoding import decode, encode
+from resilient.state.gather import gather, gather_distinct
+from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving.reshard import assemble
+from resilient.state.moving.routes import (
+    Offer,
+    Route,
+    choose_offers,
+    inherit,
+    rounds_in_groups,
+    rounds_of,
+)
+from resilient.state.moving.sharding import exchange, shards_in
+from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
+from resilient.state.objects.optimizers import OTHER_ORDER
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import Owners, heirs_of, large_values_of, without
+from resilient.state.parts import MIN_ID_OF_TABLES, Mesh, Placement, placement_of, sharding_id_of
+from resilient.state.small.rank_state import (
+    RankState,
+    num_sections_in,
+    record_of,
+    without_generators,
+)
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
+
+
+class RankOptions(NamedTuple):
+    """The options with which a rank enters a generation. The nodes of a job may have other ones.
+
+    Attributes:
+        checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
+        verify_every: see `Protected`.
+        needs_first_weights: a set-up has needed the weights that DDP broadcasts.
+        local_group: see `Protected`.
+        old_group: the `local_group` in which this process has made its own part.
+    """
+
+    node: int
+    checkpoint_every: int
+    copy_every: int
+    verify_every: int
+    needs_first_weights: bool
+    local_group: int | None
+    old_group: int | None
+
+
+class _Report(msgspec.Struct, frozen=True, array_like=True):
+    """The report that a rank sends to all other ranks before the state is moved.
+
+    Attributes:
+        orders: for each optimizer, a checksum of the order of its parameters.
+        shard: see `Holdings`.
+        place: the mesh and the rank for which its record was made. None: it has none.
+        version: the `RankRecord.version` of this record.
+    """
+
+    options: RankOptions
+    num_optimizers: int
+    orders: list[int]
+    shard: int
+    offers: list[Offer]
+    place: tuple[tuple[int, ...], int] | None = None
+    version: tuple[int, int, bool] = (-1, -1, False)
+
+
+@dataclass
+class Holdings:
+    """The parts of the resume point that a process can give.
+
+    Attributes:
+        give_up: makes the process forget all parts that it has, so that their memory can be freed.
+        give_up_own: does so only for the part with which the process has trained.
+        parts: the parts that are in the process.
+        in_memory: for each part in the memory of the node, a function that reads the part.
+        shard: the shard with which the process has trained, even if its tensors are gone, or -1.
+        record: the small state that this process or its predecessor has kept of the step.
+    """
+
+    give_up: Callable[[], None]
+    give_up_own: Callable[[], None]
+    parts: dict[Offer, StateSnapshot] = field(default_factory=dict)
+    in_memory: dict[Offer, Callable[[], StateSnapshot]] = field(default_factory=dict)
+    shard: int = -1
+    record: bytes | None = None
+
+
+def offer_of(part: StateSnapshot, *, is_own: bool = False) -> Offer:
+    """Return the description of a part that is in this process."""
+    its = placement_of(part.tree)
+    return Offer(its.shard, its.num_shards, its.generation, num_sections_in(part.tree), is_own)
+
+
+class Restoration:
+    """The restore of one generation, on one rank. Creating it is a collective, as are its methods.
+
+    Attributes:
+        placement: how the new generation divides the state, and the place of this rank.
+        shards: the new shard of each rank.
+        options: the options of each rank, after `describe`.
+        reads_memory: the state comes from a memory checkpoint, after `load`.
+        was_alone: the state comes from a single rank, after `describe`.
+        old_owners: the `Placement.owners` of the old state, after `load`.
+
+    Args:
+        place: a placement with only the new mesh, the new generation and the owners.
+        has_tables: the mesh may cut the tensors, or put them on different stages.
+        old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
+        group: the process group of all ranks, or None if there is only one rank.
+
+    Raises:
+        ConfigError: an object cannot be sharded, or the old state is that of another kind of job.
+    """
+
+    def __init__(
+        self,
+        registry: ProtectedObjects,
+        place: Placement,
+        old_id: int | None,
+        rank: int,
+        group: Any,
+        link: Link,
+        *,
+        has_tables: bool,
+    ) -> None:
+        self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
+        mesh, world_size = place.mesh, place.world_size
+        self._group, self._has_peers = group, group is not None and world_size > 1
+        if old_id is not None and has_tables != (old_id >= MIN_ID_OF_TABLES):
+            kind, advice = ("without", "leave them out") if has_tables else ("with", "use them")
+            raise ConfigError(
+                f"the state to be restored was written by a job {kind} parallel= or FSDP2: "
+                f"{advice}, or choose another --checkpoint-dir"
+            )
+        tables, sharding_id, self.shards = b"", 0, [0] * world_size
+        if has_tables:
+            shard_checks.check_protectable(registry)
+            tables = exchange(shard_checks.state_of(registry), group, self._orders)
+            sharding_id, self.shards = sharding_id_of(tables, mesh), shards_in(tables, world_size)
+        elif old_id:
+            sharding_id, self.shards = world_size, list(range(world_size))
+        shard = self.shards[rank], max(self.shards) + 1
+        self.placement = Placement(
+            mesh, tables, sharding_id, *shard, place.generation, owners=place.owners
+        )
+        self.old_owners: Owners = {}
+        self.options: list[RankOptions] = []
+        self.was_alone = self.reads_memory = False
+        self._reports: list[_Report] = []
+        self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
+
+    @property
+    def _orders(self) -> list[int]:
+        return [entry.order for entry in self._registry.optimizers]
+
+    @property
+    def _nodes(self) -> list[int]:
+        return [its.node for its in self.options]
+
+    @property
+    def _is_new_mesh(self) -> bool:
+        return bool(self.placement.tables) and self._old_id != self.placement.sharding_id
+
+    @property
+    def heirs(self) -> dict[int, int]:
+        """The result of `heirs_of`, after `load`. It applies only on another number of ranks."""
+        return heirs_of(self.old_owners, self.placement.owners)
+
+    def shards_to_read(self, num_shards: int) -> set[int]:
+        """Return the shards of a checkpoint on disk that this rank must read. Not a collective.
+
+        One rank reads each shard, and its replicas receive it from there.
+        """
+        if self._old_id == self.placement.sharding_id:
+            shard = self.placement.shard
+            return {shard} if self._rank == self.shards.index(shard) else set()
+        return set(range(self._rank, num_shards, len(self.shards)))
+
+    # ------------------------------------------------------------ describing
+
+    def describe(self, options: RankOptions, holdings: Holdings) -> None:
+        """Exchange the options and the offers of all ranks.
+
+        Raises:
+            ConfigError: replicas have other optimizers.
+        """
+        optimizers = len(self._registry.hooked), self._orders
+        offers = [*holdings.parts, *holdings.in_memory]
+        own = _Report(options, *optimizers, holdings.shard, offers)
+        if holdings.record:
+            record = record_of(holdings.record)
+            place = record.layout, record.rank
+            own = msgspec.structs.replace(own, place=place, version=record.version)
+        self._reports = [own] * len(self.shards)
+        if self._has_peers:
+            decoder = msgspec.msgpack.Decoder(_Report)
+            gathered = gather(msgspec.msgpack.encode(own), self._group)
+            self._reports = [decoder.decode(data) for data in gathered]
+        self.options = [its.options for its in self._reports]
+        self.was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
+        first = self._reports[0]
+        for rank, its in enumerate(() if self.placement.tables else self._reports):
+            if its.num_optimizers != first.num_optimizers:
+                raise ConfigError(
+                    f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
+                    f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
+                )
+            if its.orders != first.orders:
+                raise ConfigError(f"an optimizer {OTHER_ORDER}")
+
+    # ------------------------------------------------------------ moving
+
+    def begin(self) -> None:
+        """Begin at step 0. On a mesh, all replicas take the values of the first one.
+
+        Without a mesh, DDP has already made the modules equal that the script wants to be equal.
+        """
+        if not self.placement.tables:
+            return
+        registry = self._registry
+        shard_checks.check_groups(registry, self._group)
+        firsts = {shard: [rank] for rank, shard in reversed(list(enumerate(self.shards)))}
+        parts = {}
+        if firsts[self.placement.shard] == [self._rank]:
+            own = StateSnapshot(0, {}, registry.parameters, registry.read_buffers())
+            parts[self.placement.shard] = own
+        self._copy(parts, firsts, self.shards, registry.memory_for)
+        shard_checks.check_restored(registry, self.placement, StateSnapshot(0), self._group)
+
+    def load(
+        self, step: int, holdings: Holdings, note: Callable[[str], None], *, is_start: bool
+    ) -> StateSnapshot:
+        """Give this rank its part of the old state, load it into the objects, and return it.
+
+        Args:
+            is_start: the state is that of an earlier start, which may have had fewer objects.
+
+        Raises:
+            CheckpointMissing: no rank has some shard any more.
+            CheckpointCorrupt: the restored state is not complete, or differs between replicas.
+            ConfigError: the objects differ from those that were saved.
+        """
+        chosen = self._choose(step)
+        mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
+        if not any(its.is_own for its in mine.values()):
+            holdings.give_up_own()
+        parts = {
+            shard: holdings.in_memory[its]() if its.is_in_memory else holdings.parts[its]
+            for shard, its in mine.items()
+        }
+        holdings.parts.clear()
+        self._records = [parts[its.shard].tree[RANK][0] for its in mine.values() if not its.is_own]
+        # All shards of a mesh need the same learning rates. If only some of them may include a
+        # section, they all take the metadata of one rank, as on a new mesh.
+        versions = {
+            (offer.num_sections, -offer.generation): rank
+            for by_rank in chosen.values()
+            for rank, offer in by_rank.items()
+        }
+        if self._is_new_mesh or (self.placement.tables and len(versions) > 1):
+            part = self._assemble(parts, versions[min(versions)], holdings.give_up)
+        else:
+            part = self._get_whole(parts, chosen, holdings.give_up_own)
+            self._take_owners(placement_of(part.tree).owners)
+        part = without(part, self._registry.of_some - self._registry.objects.keys())
+        if is_start or not step:
+            part = self._registry.with_first_values(part)
+        return self._load(part, parts, note)
+
+    def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
+        """Return in words which objects of some ranks are new or gone, given the result of `load`.
+        This rank knows only of its own new objects."""
+        registry, old, new = self._registry, self.old_owners.keys(), self.placement.owners.keys()
+        fresh = (new & registry.of_rank.keys()) - old - snapshot.tree.keys()
+        gone = old - new - registry.objects.keys()
+        changes = [f"{name} is new" for name in sorted(fresh)]
+        return changes + [f"{name} is not protected any more" for name in sorted(gone)]
+
+    def _take_owners(self, old: Owners) -> None:
+        self.old_owners = old
+        self._registry.of_some.update(old)
+        if len(self.shards) == 1:  # the job may grow again
+            owners: Owners = {name: (0,) for name in old if name in self._registry.objects}
+            self.placement = msgspec.structs.replace(self.placement, owners=owners)
+
+    def _share_owners(self, parts: Mapping[int, StateSnapshot]) -> None:
+        """Learn the old owners before any part has moved. Collective."""
+        found = [encode(placement_of(its.tree).owners) for its in parts.values()][:1]
+        if self._has_peers:
+            (found,) = gather_distinct([b"".join(found)], self._group)
+        self._take_owners(msgspec.msgpack.decode(next(filter(None, found)), type=Owners))
+
+    def _assemble(
+        self, parts: dict[int, StateSnapshot], source: int, give_up: Callable[[], None]
+    ) -> StateSnapshot:
+        """Return the part of this rank on a new mesh; see `assemble`.
+
+        The tables list the modules of the owners, but not their large values. These move whole.
+        """
+        self._share_owners(parts)
+        registry, rank = self._registry, self._rank
+        names = registry.of_some  # on a mesh, no module is among them
+        large = {
+            record_of(its.tree[RANK][0]).rank: large_values_of(its, names) for its in parts.values()
+        }
+        for shard in parts:
+            parts[shard] = without(parts[shard], names)
+        part = assemble(registry, parts, source, self._group, self._link, self._nodes, give_up)
+        if not self.old_owners:
+            return part
+        holders: dict[int, list[int]] = {}
+        own = encode([old for old, its in large.items() if its.tree])
+        for holder, data in enumerate(gather(own, self._group)):
+            for old in decode(data):
+                holders.setdefault(old, []).append(holder)
+        heirs = self.heirs
+        for old, ranks in sorted(holders.items()):
+            if lacking := sorted({its for its in heirs if heirs[its] == old}.difference(ranks)):
+                large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
+        self._link.confirm()
+        if (mine := large.get(heirs.get(rank, -1))) is not None:
+            part.tree[RANK] = [part.tree[RANK][0], part.tree[RANK][1] | mine.tree]
+            part.others |= mine.others
+        return part
+
+    def _get_whole(
+        self,
+        parts: dict[int, StateSnapshot],
+        chosen: Mapping[int, Mapping[int, Offer]],
+        give_up_own: Callable[[], None],
+    ) -> StateSnapshot:
+        """Return the old part with which this rank continues, if nothing has to be cut."""
+        wanted, memory_for = self.shards, self._registry.memory_for
+        if not self.placement.tables:
+            heirs = {}
+            if self._old_id and len(chosen) != len(self.shards):
+                self._share_owners(parts)
+                heirs = self.heirs
+            wanted = inherit([its.shard for its in self._reports], len(chosen), heirs)
+        offer = chosen[wanted[self._rank]].get(self._rank)
+        # If this rank sends its own part, the new parameters may still have the same memory.
+        sends_own = any(chosen[shard][self._rank].is_own for shard in parts)
+        memory = new_memory if sends_own else memory_for
+        if self.options[0].local_group is not None and not self._old_id:
+            part = self._copy_in_groups(parts.get(0), chosen[0], memory)
+        else:
+            holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
+            part = self._copy(parts, holders, wanted, memory)
+        if sends_own and not (offer and offer.is_own):
+            give_up_own()
+            parts.clear()
+        if offer and offer.is_in_memory:  # the optimizers must not write to a checkpoint
+            states = {
+                key: memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
+                for key, its in part.states.items()
+            }
+            return replace(part, states=states)
+        return part
+
+    def _choose(self, step: int) -> dict[int, dict[int, Offer]]:
+        """Return the ranks that give each shard, with their offers."""
+        chosen = choose_offers([its.offers for its in self._reports])
+        offers = [offer for its in chosen.values() for offer in its.values()]
+        self.reads_memory = any(its.is_in_memory for its in offers)
+        if not offers:
+            raise CheckpointMissing(
+                f"the ranks had the state of step {step}, but the train function has changed it "
+                "before job.protect(): create modules with job.build(), and initialise them in its "
+                "factory",
+                step=step,
+            )
+        num_shards = offers[0].num_shards
+        if lost := [shard for shard in range(num_shards) if shard not in chosen]:
+            raise CheckpointMissing(lost_text(lost, num_shards), step=step)
+        return chosen
+
+    def _copy(
+        self,
+        parts: Mapping[int, StateSnapshot],
+        holders: Mapping[int, Sequence[int]],
+        wanted: Sequence[int],
+        memory: Memory,
+    ) -> StateSnapshot:
+        """Give each rank the whole part that it wants, and return that of this rank.
+
+        Args:
+            parts: those that this rank has, by shard.
+            holders: the ranks that have each shard.
+            wanted: the shard of each rank.
+        """
+        parts, rounds = dict(parts), rounds_of(holders, wanted, self._nodes)
+        for routes in rounds:
+            parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
+        if rounds:
+            self._link.confirm()
+        return parts[wanted[self._rank]]
+
+    def _copy_in_groups(
+        self, part: StateSnapshot | None, offers: Mapping[int, Offer], memory: Memory
+    ) -> StateSnapshot:
+        """Do the work of `_copy` with DiLoCo, where the optimizer state differs between groups."""
+        # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
+        origins = {
+            rank: (its.generation, self.options[rank].old_group) if its.is_own else None
+            for rank, its in offers.items()
+        }
+        groups = [its.local_group or 0 for its in self.options]
+        for routes in rounds_in_groups(origins, groups):
+            parts = dict.fromkeys(range(len(routes)), part) if part else {}
+            received = copy_parts(parts, dict(enumerate(routes)), self._link, memory, self._nodes)
+            part = next(iter(received.values()), part)
+        self._link.confirm()
+        assert part is not None
+        return part
+
+    # ------------------------------------------------------------ loading
+
+    def _load(
+        self, part: StateSnapshot, parts: Mapping[int, StateSnapshot], note: Callable[[str], None]
+    ) -> StateSnapshot:
+        """Load a part into the objects, and return it without its placement.
+
+        Args:
+            parts: the old parts that this rank has, by shard.
+        """
+        old, registry = placement_of(part.tree), self._registry
+        tree = {key: its for key, its in part.tree.items() if key not in (PLACEMENT_KEY, NAMES)}
+        snapshot = replace(part, tree=tree)
+        registry.restore(snapshot, old.shapes)
+        if self.placement.tables:
+            shard_checks.check_restored(registry, self.placement, snapshot, self._group)
+        elif self._old_id:
+            is_resized = old.num_shards != len(self.shards)
+            if is_resized:
+                ranks = self._group, self._link, self._nodes
+                rank_shards.spread(registry, parts, old.num_shards, *ranks, note)
+            was_resized = old.was_resized or is_resized
+            self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
+        return snapshot
+
+    def restore_rank(
+        self, state: RankState, snapshot: StateSnapshot, own: bytes | None, others: list[bytes]
+    ) -> None:
+        """Restore the small state of this rank.
+
+        A rank continues with the newest record that was made for its place on this mesh, whoever
+        has it. On another mesh, it continues with its own record, except for the `heirs`. All ranks
+        of a tensor-parallel group then get the random number generators of its first rank, because
+        they must draw the same numbers for the values that they compute together.
+
+        Args:
+            snapshot: the result of `load`.
+            own: the record of this process or of its predecessor, if there is one.
+            others: the result of `RankState.offer`.
+        """
+        mesh, rank = self.placement.mesh, self._rank
+        num_sections = num_sections_in(snapshot.tree)  # later sections have not ended
+        others = [data for data in others if record_of(data).num_sections <= num_sections]
+        found = [*self._records, *([own] if own else []), *others]
+        if self._has_peers:
+            found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
+        data = _newest_by_rank(found, mesh).get(rank) or self._of_other_mesh(found, own)
+        generators_of = None
+        if mesh[2] > 1 and record_of(snapshot.tree[RANK][0]).layout != mesh:
+            first = rank - rank % mesh[2]
+            of_first = gather(data if data and rank == first else b"", self._group)[first]
+            generators_of = first, of_first
+        state.restore(snapshot, data, generators_of, is_shard=bool(self._old_id))
+
+    def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
+        """Return the newest record from another mesh for each old rank that has an heir."""
+        wanted, mesh = set(self.heirs.values()), self.placement.mesh
+        found = sorted(
+            ((record_of(data), data) for data in records), key=lambda its: its[0].version
+        )
+        return {its.rank: data for its, data in found if its.layout != mesh and its.rank in wanted}
+
+    def _of_other_mesh(self, records: list[bytes], own: bytes | None) -> bytes | None:
+        """Return the record from another mesh with which this rank continues, or None.
+
+        Two ranks must not continue with the same random numbers.
+        """
+        heirs, inherited = self.heirs, self._inherited(records)
+        if data := inherited.get(old := heirs.get(self._rank, -1)):
+            is_first = self._rank == min(rank for rank in heirs if heirs[rank] == old)
+            return data if is_first else without_generators(data)
+        if not own or record_of(own).layout == self.placement.mesh:
+            return None
+        return None if record_of(own).rank in inherited else own
+
+    def _exchange_records(
+        self, by_rank: dict[int, bytes], inherited: dict[int, bytes]
+    ) -> list[bytes]:
+        """Send the records that are newer than those of their ranks, and those that have heirs.
+        Return those of all senders.
+
+        Usually only the node after a lost one sends anything.
+        """
+        newer = list(inherited.values())
+        for rank, data in sorted(by_rank.items()):
+            report, record = self._reports[rank], record_of(data)
+            has_own = report.place == (record.layout, rank)
+            if rank != self._rank and not (has_own and report.version >= record.version):
+                newer.append(data)
+        blobs = gather_distinct([encode(newer)], self._group)[0]
+        return [data for blob in dict.fromkeys(blobs) for data in decode(blob)]
+
+
+def _newest_by_rank(records: Iterable[bytes], mesh: Mesh) -> dict[int, bytes]:
+    """Return the newest record for each rank of a mesh. Of equal versions, the first one counts."""
+    found = [(record_of(data), data) for data in records]
+    found.sort(key=lambda its: its[0].version, reverse=True)
+    return {record.rank: data for record, data in reversed(found) if record.layout == mesh}

@@ -1,0 +1,154 @@
+"""Decides which rank gives which shard of the resume point to which other rank.
+
+All ranks compute this from the same offers, so they need no further message to agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from resilient.state.moving.reshard_plan import FEW
+
+
+class Offer(NamedTuple):
+    """A part of the resume point that a rank can give, as it tells the other ranks.
+
+    Attributes:
+        generation: the generation that has restored or committed the part.
+        num_sections: the number of sections after the step that the part includes.
+        is_own: the process has trained with the part.
+        is_in_memory: the part is in a memory checkpoint, and not in the process.
+    """
+
+    shard: int
+    num_shards: int
+    generation: int
+    num_sections: int = 0
+    is_own: bool = False
+    is_in_memory: bool = False
+
+
+def choose_offers(offers: Sequence[Iterable[Offer]]) -> dict[int, dict[int, Offer]]:
+    """Return for each shard the ranks that give it, with their offers.
+
+    If the processes together have every shard that the memory checkpoints have, no checkpoint is
+    read. Otherwise the ranks read all shards that the checkpoints have. They must not mix both
+    kinds, because their own parts may include a section that has run after the checkpoint.
+
+    If the step was repeated, only the copies from the newest generation are valid. Of parts that
+    differ in their sections, those with the most are used, because a section ends only when all
+    ranks have completed it.
+
+    Args:
+        offers: those of each rank.
+    """
+    in_processes: dict[int, int] = {}
+    in_memory: dict[int, int] = {}
+    for its in (offer for of_rank in offers for offer in of_rank):
+        newest = in_memory if its.is_in_memory else in_processes
+        newest[its.shard] = max(newest.get(its.shard, its.generation), its.generation)
+    valid = {s: its for s, its in in_memory.items() if its >= in_processes.get(s, its)}
+    if all(in_processes.get(shard) == generation for shard, generation in valid.items()):
+        valid = {}
+    chosen: dict[int, dict[int, Offer]] = {}
+    for rank, of_rank in enumerate(offers):
+        for its in sorted(of_rank, key=lambda its: (its.num_sections, its.is_own)):
+            is_newest = its.generation == valid.get(its.shard, in_processes.get(its.shard))
+            if its.is_in_memory == (its.shard in valid) and (is_newest or its.is_own):
+                chosen.setdefault(its.shard, {})[rank] = its
+    for shard, by_rank in chosen.items():
+        most = max(its.num_sections for its in by_rank.values())
+        chosen[shard] = {rank: its for rank, its in by_rank.items() if its.num_sections == most}
+    return chosen
+
+
+def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> list[int]:
+    """Return the old shard with which each rank continues, if no tensor is cut.
+
+    On as many ranks as shards, each rank gets the shard with its number. Otherwise a process keeps
+    the shard that it had. The other ranks take the shards that are left, and then any shard.
+
+    Args:
+        had: the shard that each process had, or -1.
+        heirs: the ranks that need a certain shard in any case; see owners.py.
+    """
+    if len(had) == num_shards:
+        return list(range(num_shards))
+    heirs = {rank: shard for rank, shard in heirs.items() if shard < num_shards}
+    taken = set(heirs.values())
+    had = [heirs.get(rank, -1 if its in taken else its) for rank, its in enumerate(had)]
+    free = iter(sorted(set(range(num_shards)).difference(had)))
+    return [its if its >= 0 else next(free, rank % num_shards) for rank, its in enumerate(had)]
+
+
+class Route(NamedTuple):
+    """The ranks that send a shard, and those that receive it. Both are ascending."""
+
+    senders: Sequence[int]
+    receivers: Sequence[int]
+
+
+def rounds_of(
+    holders: Mapping[int, Sequence[int]], wanted: Sequence[int], nodes: Sequence[int]
+) -> list[dict[int, Route]]:
+    """Return the routes on which each rank gets its shard, for one round after the other.
+
+    A round serves at most as many ranks as have the shard, and these ranks send in the next round.
+    So the state of one rank reaches n ranks in log2(n) rounds, as in a broadcast.
+
+    The senders are the holders on the nodes of the receivers. If a receiver has none there, some of
+    all holders send, too. They are few, because each one needs a connection.
+
+    Args:
+        holders: the ranks that have each shard.
+        wanted, nodes: the shard and the node of each rank.
+    """
+    have = {shard: set(ranks) for shard, ranks in holders.items()}
+    lacking: dict[int, list[int]] = {}
+    for rank, shard in enumerate(wanted):
+        if rank not in have[shard]:
+            lacking.setdefault(shard, []).append(rank)
+    rounds = []
+    while lacking:
+        routes = {}
+        for shard, ranks in sorted(lacking.items()):
+            sources = sorted(have[shard])
+            receivers, lacking[shard] = ranks[: len(sources)], ranks[len(sources) :]
+            wanting = {nodes[rank] for rank in receivers}
+            senders = {rank for rank in sources if nodes[rank] in wanting}
+            if wanting - {nodes[rank] for rank in senders}:
+                senders.update(sources[:: max(1, len(sources) // max(FEW, len(receivers)))])
+            routes[shard] = Route(sorted(senders), receivers)
+            have[shard].update(receivers)
+        rounds.append(routes)
+        lacking = {shard: ranks for shard, ranks in lacking.items() if ranks}
+    return rounds
+
+
+def rounds_in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[list[Route]]:
+    """Return the routes that give all ranks of a group the same state, for two rounds.
+
+    The states of different groups must not be mixed. So a group takes that of its first holder. If
+    it has none, its first rank gets the state of one other group in the first round. This is the
+    only copy between groups.
+
+    Args:
+        origins: for each rank that has the state, a value that is equal if the states are equal.
+        groups: the group of each rank.
+    """
+    members: dict[int, list[int]] = {}
+    for rank, group in enumerate(groups):
+        members.setdefault(group, []).append(rank)
+    donors, newcomers, within = [], [], []
+    for ranks in members.values():
+        if holders := [rank for rank in ranks if rank in origins]:
+            senders = [rank for rank in holders if origins[rank] == origins[holders[0]]]
+            donors.append(holders[0])
+        else:
+            senders = ranks[:1]
+            newcomers.append(ranks[0])
+        within.append(Route(senders, [rank for rank in ranks if rank not in senders]))
+    between = [Route([donor], newcomers[i :: len(donors)]) for i, donor in enumerate(donors)]
+    rounds = ([its for its in routes if its.receivers] for routes in (between, within))
+    return [routes for routes in rounds if routes]

@@ -1,0 +1,1 @@
+"""Reads and writes the objects that a script protects. Begin to read at registry.py."""

@@ -1,0 +1,641 @@
+"""Reads and writes the state of the protected objects, such as modules, optimizers and scalers.
+
+Modules and optimizers are read directly, and not through `state_dict()`. So each tensor appears
+once, even with tied weights or a module that has two names, and a surviving rank copies nothing.
+Schedulers, gradient scalers and the objects of the runtime are read with `state_dict()`. All other
+objects may differ between the ranks, so `RankState` reads them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain, compress, repeat
+from operator import is_not, methodcaller
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DataLoader, IterableDataset
+
+from resilient.errors import ConfigError
+from resilient.state.encoding import Node, check_tensor, pack, unpack
+from resilient.state.objects.fills import allocate, take_over
+from resilient.state.objects.optimizers import OptimizerEntry, names_of, was_regrouped
+from resilient.state.objects.plain import Replicated
+from resilient.state.owners import object_of
+from resilient.state.snapshot import (
+    NAMES,
+    PLACEMENT_KEY,
+    RANK,
+    StateSnapshot,
+    Tensors,
+    local_of,
+    on_device,
+)
+from resilient.torch_private.tensors import (
+    init_scale,
+    is_saved,
+    local_tensor,
+    module_buffers,
+    module_dicts,
+    scaler_state,
+    sharded_parameters,
+    unwrapped,
+)
+
+_REPLICATED = (LRScheduler, torch.amp.GradScaler, Replicated)
+"""Objects whose state is equal on all ranks."""
+
+
+class _Buffer(NamedTuple):
+    """The location of a buffer. It is looked up each time, because scripts may replace the
+    tensor."""
+
+    key: str
+    owner: nn.Module
+    attribute: str
+
+
+class ProtectedObjects:
+    """All objects that were passed to `protect()`, sorted by kind.
+
+    Attributes:
+        parameters: each parameter once, under its first name. The parameters of modules come before
+            those that only an optimizer has.
+        always: keys of buffers that change without increasing their version counter.
+        aliases: for each further name of a tied parameter, its name in `parameters`.
+        own_formats: the names of the optimizers that are read with `state_dict()`.
+        of_rank: the objects that may differ between the ranks, by name.
+        of_some: the names of the objects that only some ranks have, now or in the state to be
+            restored; see owners.py. A part may have or lack them.
+
+    Args:
+        sharded: DTensors are allowed.
+        before: the same objects earlier in this call of the train function.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        *,
+        sharded: bool = False,
+        of_some: Iterable[str] = (),
+        before: ProtectedObjects | None = None,
+    ) -> None:
+        self.of_some = set(of_some)
+        # A tensor gets its first name, which must be the same on all ranks.
+        self.objects = dict(sorted(objects.items(), key=lambda item: item[0] in self.of_some))
+        self.is_sharded = sharded
+        self.parameters: Tensors = {}
+        self.aliases: dict[str, str] = {}
+        self._names: dict[int, str] = {}  # of parameters, by id
+        self.always: set[str] = set()
+        self.optimizers: list[OptimizerEntry] = []
+        self.own_formats: list[str] = []
+        self.scalers: list[torch.amp.GradScaler] = []
+        self.of_rank: dict[str, Any] = {}
+        self._buffers: list[_Buffer] = []
+        self._parameter_dicts: list[Any] = []  # of all submodules
+        self._buffer_dicts: list[Any] = []
+        self._child_dicts: list[Any] = []
+        self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
+        self._others: list[tuple[str, Any]] = []
+        self._claimed: set[int] = set()
+        self._hooked: list[Optimizer] = []
+        self._entries: dict[str, OptimizerEntry] = {}  # also of those with their own format
+        for name, value in self.objects.items():
+            if isinstance(value, nn.Module):
+                self._add_module(name, value)
+        for name, value in self.objects.items():
+            if not isinstance(value, nn.Module):
+                self._add_other(name, value, before)
+        # An optimizer restores the parameters that it trains.
+        self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
+        self._parts, self._in_modules = self._read_parts(), _values_in(self._parameter_dicts)
+        self._check_groups()
+        self._name_trained()
+
+    def _name_trained(self) -> None:
+        """Name the parameters of each optimizer."""
+        for entry in self.optimizers:
+            entry.names = self.param_names(entry)
+
+    @property
+    def hooked(self) -> list[Optimizer]:
+        """Every optimizer whose step makes the state dirty."""
+        return self._hooked
+
+    @property
+    def extra_states(self) -> list[str]:
+        """The key in a tree of each module with `get_extra_state()`."""
+        return [f"{name}.{path}._extra_state" for name, path, _ in self._extra]
+
+    def is_outdated(self) -> bool:
+        """Return whether an optimizer has other groups now, or a module has other parts."""
+        has_new_groups = any(entry.has_new_groups() for entry in self._entries.values())
+        return has_new_groups or self.has_new_parts()
+
+    def has_new_parts(self) -> bool:
+        """Return whether a module has other parameters, other children or more buffers now.
+
+        This runs in each step, so only the parameters that differ are looked at in Python. FSDP2
+        also exchanges a shard for its gathered form, but that one is not on the same mesh.
+        """
+        old, new = self._in_modules, _values_in(self._parameter_dicts)
+        if len(old) != len(new) or self._read_parts() != self._parts:
+            return True
+        exchanged = compress(zip(old, new, strict=True), map(is_not, old, new))
+        return any(_mesh_of(before) == _mesh_of(now) for before, now in exchanged)
+
+    def _read_parts(self) -> tuple[int, list[tuple[str, nn.Module]]]:
+        """Return the number of buffers in all modules, and their children."""
+        children = chain.from_iterable(map(methodcaller("items"), filter(None, self._child_dicts)))
+        return sum(map(is_not, _values_in(self._buffer_dicts), repeat(None))), list(children)
+
+    # ------------------------------------------------------------ registering
+
+    def _add_module(self, name: str, module: nn.Module) -> None:
+        if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
+            raise ConfigError(
+                "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
+                "version 2 in the FSDP options of your framework"
+            )
+        for path, param in sharded_parameters(module):
+            key = f"{name}.{path}"
+            if id(param) in self._claimed:
+                if self.is_sharded or name not in self.of_some:  # see `param_names`
+                    self.aliases[key] = self._names[id(param)]
+                continue
+            self._check(param, key)
+            self._claimed.add(id(param))
+            self._names[id(param)] = key
+            self.parameters[key] = param
+        for path, owner in module.named_modules():
+            prefix = f"{name}.{path}." if path else f"{name}."
+            self._add_buffers(prefix, owner)
+            has_extra = type(owner).get_extra_state is not nn.Module.get_extra_state
+            if has_extra and id(owner) not in self._claimed:
+                self._claimed.add(id(owner))
+                self._extra.append((name, path, owner))
+
+    def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
+        is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
+        parameters, children = module_dicts(owner)
+        self._parameter_dicts.append(parameters)
+        self._buffer_dicts.append(module_buffers(owner))
+        self._child_dicts.append(children)
+        for attribute, buffer in module_buffers(owner).items():
+            if buffer is None or id(buffer) in self._claimed:
+                continue
+            key = prefix + attribute
+            self._check(buffer, key)
+            self._claimed.add(id(buffer))
+            self._buffers.append(_Buffer(key, owner, attribute))
+            if is_norm:
+                self.always.add(key)
+
+    def _add_other(self, name: str, value: Any, before: ProtectedObjects | None) -> None:
+        if name in self.of_some and isinstance(value, _REPLICATED) and not self.is_sharded:
+            raise ConfigError(
+                f"only some ranks protect {name}, but a {type(value).__name__} is the same on all "
+                "ranks: create and protect it on every rank"
+            )
+        if isinstance(value, torch.amp.GradScaler):
+            self.scalers.append(value)
+        if isinstance(value, Optimizer):
+            self._add_optimizer(name, value, before)
+            return
+        if hasattr(value, "param_groups") and callable(getattr(value, "step", None)):
+            raise ConfigError(
+                f"job.protect({name}=...) has the type {type(value).__name__}, an optimizer "
+                "without torch's step hooks: protect the torch.optim.Optimizer that it drives"
+            )
+        data = value.dataset if isinstance(value, DataLoader) else value
+        if isinstance(data, IterableDataset) and not isinstance(value, _REPLICATED):
+            raise ConfigError(
+                f"job.protect({name}=...) cannot check that iterable data continues with the right "
+                "sample: pass the whole data to job.loader(), and protect that loader"
+            )
+        if isinstance(value, _REPLICATED):
+            self._others.append((name, value))
+        else:
+            self.of_rank[name] = value
+
+    def _add_optimizer(
+        self, name: str, optimizer: Optimizer, before: ProtectedObjects | None
+    ) -> None:
+        kind = type(optimizer).__name__
+        if not getattr(
+            type(optimizer).step, "hooked", False
+        ) or "_optimizer_step_pre_hooks" not in (vars(optimizer)):
+            raise ConfigError(
+                f"job.protect({name}=...) has the type {kind}, whose step() runs no torch step "
+                "hooks: call torch.optim.Optimizer.__init__() in it"
+            )
+        entry = OptimizerEntry(name, optimizer)
+        given = [id(value) for value in (*self.objects.values(), entry.keeper)]
+        for attribute, inner in vars(optimizer).items():
+            if isinstance(inner, Optimizer) and id(inner) not in given:
+                raise ConfigError(
+                    f"job.protect({name}=...) drives another optimizer in .{attribute}: protect "
+                    "that one too, under a name of its own"
+                )
+        if any(other is optimizer for other in self._hooked):
+            return  # given twice under two names
+        self._hooked.append(optimizer)
+        own_format = entry.keeper is optimizer and (
+            type(optimizer).state_dict is not Optimizer.state_dict
+            or type(optimizer).load_state_dict is not Optimizer.load_state_dict
+        )
+        self._entries[name] = entry
+        if before is not None:
+            entry.first_groups = before._entries[name].first_groups
+        # A new process has the parameters of the first groups, whatever the script does later.
+        for index, param in enumerate(p for its in entry.first_groups for p in its["params"]):
+            key = f"{name}.param.{index}"
+            self._check(param, key)
+            if id(param) not in self._claimed:
+                self._claimed.add(id(param))
+                self._names[id(param)] = key
+                self.parameters[key] = param
+        if own_format:
+            self._others.append((name, optimizer))  # only it knows what its state is
+            self.own_formats.append(name)
+        else:
+            self.optimizers.append(entry)
+
+    def _check_groups(self) -> None:
+        """Raise ConfigError if `fit_groups` could not give a new optimizer its current groups."""
+        for name, entry in self._entries.items():
+            for param in entry.params:
+                if id(param) not in self._names:
+                    raise ConfigError(
+                        f"{name} has got a parameter of shape {tuple(param.shape)} that no "
+                        "protected module has, so a fault would lose it: create it in a module "
+                        "before job.protect(), and protect this module"
+                    )
+            has_inner = entry.keeper is not entry.optimizer
+            is_fixed = name in self.own_formats
+            if (entry.is_regrouped() and (is_fixed or has_inner)) or (
+                is_fixed and len(entry.optimizer.param_groups) != len(entry.first_groups)
+            ):
+                raise ConfigError(
+                    f"the parameter groups of {name} have changed, which a recovery cannot repeat "
+                    f"for a {type(entry.optimizer).__name__}: give it all parameters before "
+                    "job.protect(), and freeze them with requires_grad_(False)"
+                )
+
+    def check_same_parameters(self, before: ProtectedObjects) -> None:
+        """Raise ConfigError if a new process would lack a parameter, or have another one."""
+        old, new = (
+            {(key, its.dtype, its.shape) for key, its in registry.parameters.items()}
+            for registry in (before, self)
+        )
+        if not (changed := sorted(key for key, _, _ in old ^ new)):
+            return
+        for key, param in before.parameters.items() if old < new else ():
+            if self._names.get(id(param)) in changed:  # only its optimizer still has it
+                raise ConfigError(
+                    f"{key} was replaced after job.protect(), but an optimizer was built with the "
+                    "old tensor, which a recovery cannot repeat: copy the new values into it"
+                )
+        raise ConfigError(
+            f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
+            "cannot repeat: create all parameters before job.protect()"
+        )
+
+    def _check(self, tensor: Tensor, key: str) -> None:
+        check_tensor(tensor, key)
+        if not self.is_sharded and hasattr(tensor, "device_mesh"):
+            raise ConfigError(
+                f"{key} is a {type(tensor).__name__}, but FSDP2 has not sharded it over all ranks: "
+                "say which meshes are allowed with "
+                "@resilient.train(parallel=resilient.Parallel(...))"
+            )
+
+    def param_names(self, entry: OptimizerEntry) -> list[str]:
+        """Return the names of the optimizer's parameters, in the order of the optimizer.
+
+        A tied parameter gets the name that comes first in the alphabet. So the result does not
+        depend on the order of the modules.
+        """
+        least: dict[str, str] = {}
+        for alias, name in self.aliases.items():
+            least[name] = min(least.get(name, name), alias)
+        names = (self._names[id(param)] for param in entry.params)
+        return [least.get(name, name) for name in names]
+
+    # ------------------------------------------------------------ reading
+
+    def read_metadata(self) -> tuple[dict[str, Node], Tensors]:
+        """Read the state of everything except modules and plain optimizers.
+
+        Returns:
+            A node for each name, and copies of the tensors. An object in `of_rank` has the node
+            None, so that a restore notices if it is missing.
+        """
+        tree: dict[str, Node] = dict.fromkeys(self.of_rank)
+        copies: Tensors = {}
+
+        def put(key: str, tensor: Tensor) -> str:
+            while key in copies:
+                key += "'"  # {"a": {"b": x}, "a.b": y}
+            copies[key] = tensor.detach().clone()
+            return key
+
+        for name, path, owner in self._extra:
+            label = f"{name}.{path}._extra_state"
+            tree[label] = pack(owner.get_extra_state(), label, put)
+        for name, value in self._others:
+            if isinstance(value, torch.amp.GradScaler):
+                state = scaler_state(value)
+            else:
+                state = value.state_dict()
+            tree[name] = pack(state, name, put)
+        return tree, copies
+
+    def replicated(self) -> list[Any]:
+        """Return the objects that this class restores, and the parts of them that scripts use."""
+        found = [its for name, its in self.objects.items() if name not in self.of_rank]
+        for optimizer in self._hooked:
+            found += [optimizer.param_groups, *optimizer.param_groups, optimizer.state]
+        return [*found, *self.parameters.values(), *self.read_buffers().values()]
+
+    def read_schedules(self) -> dict[str, Any]:
+        """Return the states of the schedulers and the hyperparameters of the optimizers, by
+        reference."""
+        found = {
+            name: its.state_dict() for name, its in self._others if isinstance(its, LRScheduler)
+        }
+        return found | {entry.name: entry.hyperparameters() for entry in self.optimizers}
+
+    def write_schedules(self, schedules: Mapping[str, Any]) -> None:
+        """Return to an earlier result of `read_schedules`, until the next call of `restore`."""
+        for name, value in self._others:
+            if name in schedules:
+                value.load_state_dict(schedules[name])
+        for entry in self.optimizers:
+            if entry.name in schedules:  # a later start may have added it
+                del entry.optimizer.param_groups[len(schedules[entry.name]) :]
+                entry.set_hyperparameters(schedules[entry.name])
+
+    def state_dict_names(self) -> dict[str, dict[str, str]]:
+        """Return the keys of each module's `state_dict()`, and the names of these tensors here.
+
+        The keys are those of the module without wrappers (DistributedDataParallel, torch.compile),
+        since the wrappers are not there for inference. A single parameter has the key "".
+        """
+        tensors = {**self.parameters, **self.read_buffers()}
+        names = {id(tensor): name for name, tensor in tensors.items()}
+        single = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
+        return single | {
+            name: dict(_state_dict_names("", value, names))
+            for name, value in self.objects.items()
+            if isinstance(value, nn.Module)
+        }
+
+    def read_buffers(self) -> Tensors:
+        """Return the current buffers, without copying them."""
+        found = ((b.key, module_buffers(b.owner).get(b.attribute)) for b in self._buffers)
+        return {key: tensor for key, tensor in found if tensor is not None}
+
+    # ------------------------------------------------------------ writing
+
+    def begin_scales(self) -> None:
+        """Initialize the scale of each scaler, which normally happens at its first loss.
+
+        So the state of a scaler consists of the same tensors in every step.
+        """
+        for scaler in self.scalers:
+            init_scale(scaler)
+
+    def check(self, snapshot: StateSnapshot) -> None:
+        """Raise a ConfigError that names the differences, if the snapshot does not fit the
+        objects."""
+        for key, tensor in snapshot.parameters.items():
+            self.check_parameter(key, tensor.dtype, local_tensor(tensor).shape)
+        for key in self.parameters:
+            if key not in snapshot.parameters:
+                raise ConfigError(
+                    f"{key} is not in the state to be restored: build the same model at each entry"
+                )
+        self.check_names(snapshot.tree)
+        self.fit_groups(snapshot.tree)
+        for entry in self.optimizers:
+            entry.check(snapshot.tree[entry.name])
+
+    def fit_objects(self, part: StateSnapshot) -> list[str]:
+        """Give a part of a checkpoint the objects that the script protects now, as far as this
+        loses no weights and no optimizer. Return the changes in words."""
+        tree, (own, copies) = part.tree, self.read_metadata()
+        # Another rank may get this part; see `with_first_values`.
+        new = self._of_all(own.keys() - tree.keys() - {*self.own_formats})
+        tree |= {name: own[name] for name in new}
+        part.others |= {k: its for k, its in copies.items() if k.partition(".")[0] in new}
+        for entry in () if self.is_sharded else self.optimizers:
+            if entry.name not in tree:
+                tree[entry.name] = entry.read()
+                part.states |= entry.states
+                new.add(entry.name)
+        with_state = {key.partition(".")[0] for key in part.states}
+        gone = self._of_all(tree.keys() - own.keys() - self.objects.keys() - with_state)
+        gone -= {RANK, NAMES, PLACEMENT_KEY}
+        for name in gone:
+            del tree[name]
+        for key in [key for key in part.others if key.partition(".")[0] in gone]:
+            del part.others[key]
+        modules = {name for name, its in self.objects.items() if isinstance(its, nn.Module)}
+        for key, param in () if self.is_sharded else self.parameters.items():
+            if (name := key.partition(".")[0]) in modules - tree[NAMES].keys() - self.of_some:
+                part.parameters[key] = param.detach()
+                new.add(name)
+        changes = [f"{name} is new" for name in sorted(new)]
+        return changes + [f"{name} is not protected any more" for name in sorted(gone)]
+
+    def _of_all(self, keys: Iterable[str]) -> set[str]:
+        """Return the keys that belong to objects of all ranks."""
+        return {key for key in keys if object_of(key) not in self.of_some}
+
+    def with_first_values(self, snapshot: StateSnapshot) -> StateSnapshot:
+        """Return the snapshot with the current parameters of the modules that only some ranks have,
+        if it lacks these modules."""
+        lacking = self.of_some.difference(map(object_of, snapshot.parameters))
+        first = {k: its.detach() for k, its in self.parameters.items() if object_of(k) in lacking}
+        return replace(snapshot, parameters=snapshot.parameters | first)
+
+    def check_names(self, tree: Mapping[str, Node]) -> None:
+        """Raise ConfigError if the tree of a snapshot belongs to other objects than these."""
+        names = self._of_all(tree.keys() - {RANK})
+        mine = {name for name, _ in self._others} | {entry.name for entry in self.optimizers}
+        mine = self._of_all([*mine, *self.extra_states, *self.of_rank])
+        if names != mine:
+            raise ConfigError(
+                f"job.protect() was given {', '.join(sorted(mine)) or 'nothing'} beside modules, "
+                f"the state to be restored holds {', '.join(sorted(names)) or 'nothing'}: protect "
+                "the same objects at each entry"
+            )
+
+    def fit_groups(self, tree: Mapping[str, Node]) -> None:
+        """Give the optimizers the groups and parameters that were added after `protect`."""
+        params = self.parameters | {a: self.parameters[name] for a, name in self.aliases.items()}
+        for entry in self.optimizers:
+            groups = entry.optimizer.param_groups
+            entry.drop_added()
+            # An inner optimizer learns only of a whole group, and only through the outer one.
+            is_plain = entry.keeper is entry.optimizer
+            for index, names in enumerate(names_of(tree[entry.name])):
+                if not params.keys() >= set(names):  # `OptimizerEntry.check` refuses the state
+                    break
+                saved = [params[name] for name in names]
+                if index >= len(groups):
+                    add = groups.append if is_plain else entry.optimizer.add_param_group
+                    add({"params": saved})
+                elif is_plain and was_regrouped(tree[entry.name]):
+                    groups[index]["params"][:] = saved
+            if is_plain and was_regrouped(tree[entry.name]):
+                del groups[len(names_of(tree[entry.name])) :]
+            entry.look_again()
+        self._name_trained()
+
+    def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
+        """Return the local tensor of a parameter. Raise ConfigError if it has another form."""
+        param = self.parameters.get(key)
+        if param is None:
+            raise ConfigError(
+                f"the state to be restored holds {key}, which the protected objects lack: build "
+                "the same model at each entry"
+            )
+        param = local_tensor(param)
+        if tuple(param.shape) != tuple(shape) or param.dtype != dtype:
+            raise ConfigError(
+                f"{key} is {tuple(param.shape)} of {param.dtype}, in the state to be restored "
+                f"{tuple(shape)} of {dtype}: build the same model at each entry"
+            )
+        return param
+
+    def memory_for(
+        self, section: str, key: str, dtype: torch.dtype, shape: Any, kind: str
+    ) -> Tensor:
+        """Return the tensor into which a received tensor is written.
+
+        Parameters and buffers are written in place. Optimizer state gets new memory, which
+        `restore` passes to the optimizer.
+        """
+        if section == "parameters" and object_of(key) in self.objects:  # else see `of_some`
+            return allocate(self.check_parameter(key, dtype, shape)).detach()
+        if section == "buffers":
+            mine = local_tensor(self.read_buffers().get(key))
+            if mine is not None and mine.shape == tuple(shape) and mine.dtype == dtype:
+                return local_of(mine)
+        if section == "states":
+            for entry in self.optimizers:
+                if key.startswith(f"{entry.name}.state."):
+                    return entry.place(key, None, dtype, shape, kind)
+        return torch.empty(shape, dtype=dtype)
+
+    def restore(self, snapshot: StateSnapshot, shapes: Mapping[str, Any] | None = None) -> None:
+        """Load the snapshot into the objects. Tensors that are already in place are not copied.
+
+        Args:
+            shapes: see `Placement.shapes`, if the snapshot has local tensors.
+
+        Raises:
+            ConfigError: the snapshot belongs to other objects. Nothing was written.
+        """
+        self.check(snapshot)
+        slots = self._slots_for(snapshot.buffers)
+        with torch.no_grad():
+            for key, param in self.parameters.items():
+                take_over(param, snapshot.parameters[key])
+            for key, slot in slots.items():
+                _write_buffer(slot, snapshot.buffers[key])
+        for name, path, owner in self._extra:
+            if (label := f"{name}.{path}._extra_state") in snapshot.tree:  # see `of_some`
+                owner.set_extra_state(self._unpack(snapshot, label))
+        for entry in self.optimizers:
+            node = snapshot.tree[entry.name]
+            entry.write_groups(node)
+            entry.write_state(node, snapshot.states, shapes or {})
+        self.restore_others(snapshot)
+
+    def restore_others(self, snapshot: StateSnapshot) -> None:
+        """Restore the hyperparameters, and objects such as schedulers."""
+        for name, value in self._others:
+            state = self._unpack(snapshot, name)
+            if isinstance(value, torch.amp.GradScaler):
+                state = {k: v.item() if isinstance(v, Tensor) else v for k, v in state.items()}
+            value.load_state_dict(state)
+        for entry in self.optimizers:
+            entry.write_groups(snapshot.tree[entry.name])
+
+    def _unpack(self, snapshot: StateSnapshot, name: str) -> Any:
+        # The object may keep a tensor and write to it, so it gets a copy.
+        others = snapshot.others
+        return unpack(snapshot.tree[name], lambda key, kind: on_device(others[key].clone(), kind))
+
+    def _slots_for(self, saved: Tensors) -> dict[str, _Buffer]:
+        slots = {buffer.key: buffer for buffer in self._buffers}
+        for key in saved:
+            if key not in slots:
+                slot = self._find_slot(key)
+                if slot is None:
+                    raise ConfigError(
+                        f"the state to be restored holds the buffer {key}, which the protected "
+                        "objects lack: build the same model at each entry"
+                    )
+                self._buffers.append(slot)
+                slots[key] = slot
+        return {key: slots[key] for key in saved}
+
+    def _find_slot(self, key: str) -> _Buffer | None:
+        """Find a buffer that the module has registered as None, or registers in its first
+        forward."""
+        name, _, path = key.partition(".")
+        owner = self.objects.get(name)
+        *parents, attribute = path.split(".")
+        for parent in parents:
+            owner = getattr(owner, parent, None)
+        if not isinstance(owner, nn.Module):
+            return None
+        if attribute in module_buffers(owner):
+            return _Buffer(key, owner, attribute)
+        if getattr(owner, attribute, None) is None:
+            if hasattr(owner, attribute):
+                delattr(owner, attribute)
+            owner.register_buffer(attribute, None)
+            return _Buffer(key, owner, attribute)
+        return None
+
+
+def _values_in(dicts: Iterable[Any]) -> list[Any]:
+    return list(chain.from_iterable(map(methodcaller("values"), filter(None, dicts))))
+
+
+def _mesh_of(tensor: Tensor | None) -> Any:
+    return getattr(tensor, "device_mesh", None)
+
+
+def _state_dict_names(
+    prefix: str, module: nn.Module, names: Mapping[int, str]
+) -> Iterator[tuple[str, str]]:
+    """Map the keys of the unwrapped module to names. `names` has the name for each tensor's id."""
+    module = unwrapped(module)
+    own = module.named_parameters(recurse=False, remove_duplicate=False)
+    for attribute, tensor in [*own, *module_buffers(module).items()]:
+        if id(tensor) in names and is_saved(module, attribute):
+            yield prefix + attribute, names[id(tensor)]
+    for attribute, child in module.named_children():
+        yield from _state_dict_names(f"{prefix}{attribute}.", child, names)
+
+
+def _write_buffer(slot: _Buffer, saved: Tensor) -> None:
+    buffers = module_buffers(slot.owner)
+    mine = local_tensor(buffers.get(slot.attribute))
+    if mine is None or mine.shape != saved.shape or mine.dtype != saved.dtype:
+        like = next(slot.owner.parameters(), saved) if mine is None else mine
+        buffers[slot.attribute] = saved.detach().to(like.device, copy=True)
+    elif mine.data_ptr() != saved.data_ptr() or mine.device != saved.device:
+        mine.copy_(saved)

@@ -1,0 +1,538 @@
+"""Writes checkpoints to disk, and removes old ones.
+
+A checkpoint is written to a hidden directory. When all of its files are durable, one rename gives
+the directory its final name `step-*`. So a checkpoint with this name is complete, even if the
+writer is killed at any time.
+
+All replicas are equal, so each shard is taken from the first rank that has it. During the training,
+the writer process of that node writes the shard (writer_process.py). A worker writes the last
+checkpoint of a job itself.
+
+Each rank puts its small state into a hidden file next to the checkpoints. The process
+that writes shard 0 is the *publisher*. The publisher adds these files and the other shards to the
+checkpoint. So no other process ever writes to the directory of a checkpoint.
+
+Sections can change a step after its commit. So the name of each hidden file has the *version* of
+its state: the step, and the number of sections. A checkpoint consists of files of one version.
+
+`torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. Each
+shard is saved by itself, as if its slices were whole tensors. So DCP cannot read a sharded
+checkpoint as a whole. DCP also writes the pickle `.metadata`, which `resilient` never unpickles.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import itertools
+import math
+import os
+import re
+import secrets
+import shutil
+import time
+import warnings
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+import msgspec
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint import metadata
+from torch.distributed.checkpoint.api import CheckpointException
+from torch.distributed.checkpoint.storage import WriteResult
+
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient.state.encoding import dtype_name, encode
+from resilient.state.places.checkpoint_files import (
+    DATA,
+    FORMAT_VERSION,
+    INDEX,
+    MANIFEST,
+    DiskRequest,
+    Manifest,
+    measure,
+    name_in_shard,
+    names_in,
+    read_json,
+    read_manifest,
+    read_regular,
+    record_name,
+    shard_dir,
+    step_dir,
+    steps_in,
+)
+from resilient.state.places.checkpoint_reader import (
+    METADATA_KEY,
+    complete_versions,
+    is_superseded,
+    problem_of,
+)
+from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
+from resilient.torch_private.tensors import offset_in_file
+
+# DCP warns because only one rank takes part in writing, which is intended.
+warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
+
+RANKS_TIMEOUT_S = 30.0
+"""How long the publisher waits for the files of the other ranks."""
+STALE_TIMEOUT_S = 1.0
+"""How long the publisher waits after the generation has ended, for files that are being written."""
+
+_HIDDEN = re.compile(r"\.(?:pending|removing|rank|shard)-step-(\d{8,})(?:\+(\d+))?(?:-.*)?")
+_LEFT_RECORD = re.compile(r"\.rank-step-(\d{8,})(?:\+\d+)?-(\d{5,})")
+_MEASURES = "files.json"
+"""The sizes and checksums of the files in a shard, so that the publisher need not read them."""
+
+
+# ---------------------------------------------------------------- the files of the other ranks
+
+
+def _hidden(directory: str | os.PathLike[str], kind: str, step: int, num_sections: int) -> str:
+    """Return the beginning of the path of a hidden file."""
+    sections = f"+{num_sections}" if num_sections else ""
+    return os.path.join(directory, f".{kind}-step-{step:08d}{sections}")
+
+
+def _left_record(
+    directory: str | os.PathLike[str], step: int, num_sections: int, rank: int
+) -> Path:
+    return Path(f"{_hidden(directory, 'rank', step, num_sections)}-{rank:05d}")
+
+
+def write_record(
+    directory: str | os.PathLike[str],
+    step: int,
+    rank: int,
+    record: bytes,
+    num_sections: int = 0,
+    *,
+    replaces: bool = True,
+) -> None:
+    """Write the small state of a rank to a file for the publisher.
+
+    The file is not made durable, because this would delay a recovery. The publisher makes its
+    copy durable.
+
+    Args:
+        replaces: False: a file that is there already stays.
+    """
+    target = _left_record(directory, step, num_sections, rank)
+    try:
+        if read_regular(target) == record or not replaces:
+            return
+    except OSError:
+        target.parent.mkdir(parents=True, exist_ok=True)
+    # Nobody can have created a link or a FIFO under this name, because it is random.
+    unfinished = target.with_name(f"{target.name}-{secrets.token_hex(8)}")
+    try:
+        unfinished.write_bytes(record)
+        os.replace(unfinished, target)
+    except OSError:
+        # A full disk still creates empty files, which would accumulate.
+        unfinished.unlink(missing_ok=True)
+        raise
+
+
+def forget_records(directory: str | os.PathLike[str], rank: int, after_step: int) -> None:
+    """Remove the files that `write_record` has written for this rank and for steps after this one.
+
+    These steps will be repeated. An earlier process with this rank may have written the files.
+    """
+    for match in names_in(directory, _LEFT_RECORD):
+        if int(match[1]) > after_step and int(match[2]) == rank:
+            (Path(directory) / match[0]).unlink(missing_ok=True)
+
+
+def leave_shard(request: DiskRequest, snapshot: StateSnapshot) -> None:
+    """Write the snapshot of a shard to a hidden directory for the publisher."""
+    target = _left_shard(request, snapshot.step, request.shard)
+    unfinished = target.with_name(f"{target.name}-{secrets.token_hex(4)}")
+    unfinished.mkdir(parents=True)
+    try:
+        _write_snapshot(unfinished, snapshot)
+        (unfinished / _MEASURES).write_bytes(msgspec.json.encode(_measures(unfinished)))
+        _sync(unfinished)
+        shutil.rmtree(target, ignore_errors=True)
+        os.rename(unfinished, target)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def _left_shard(request: DiskRequest, step: int, shard: int) -> Path:
+    hidden = _hidden(request.directory, "shard", step, request.num_sections)
+    return Path(f"{hidden}-{request.attempt}-{shard:05d}")
+
+
+def _remove_older_attempts(request: DiskRequest, step: int) -> None:
+    """Remove what earlier attempts have left of a shard, because the disk may be full."""
+    pattern = _left_shard(request._replace(attempt="*"), step, request.shard)
+    for path in pattern.parent.glob(pattern.name):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def _polls(
+    timeout_s: float, is_stale: Callable[[], bool], progress: Callable[[], object] = lambda: None
+) -> Iterator[None]:
+    """Yield every few milliseconds, until it is no longer useful to wait for other ranks.
+
+    Args:
+        is_stale: see `save`.
+        progress: if its result has changed at the end of the timeout, the timeout begins again.
+    """
+    deadline_s, stale_deadline_s = time.monotonic() + timeout_s, math.inf
+    seen = progress()
+    while True:
+        now_s = time.monotonic()
+        yield
+        if is_stale():
+            stale_deadline_s = min(stale_deadline_s, now_s + STALE_TIMEOUT_S)
+        if now_s > deadline_s and seen != (seen := progress()):
+            deadline_s = now_s + timeout_s
+        if now_s > min(deadline_s, stale_deadline_s):
+            return
+        time.sleep(0.005)
+
+
+def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
+    """Wait for a shard of another rank, and move it to `target`. Return False after the timeout.
+
+    A large shard on slow storage can take much longer than shard 0. So the wait continues as long
+    as the files of any shard grow, because one worker may write several shards in turn.
+    """
+    any_shard = left.name.rpartition("-")[0]
+
+    def num_bytes() -> int | None:
+        try:
+            return sum(path.stat().st_size for path in left.parent.glob(f"{any_shard}-*/*"))
+        except OSError:  # the directory has just been renamed
+            return None
+
+    for _ in _polls(RANKS_TIMEOUT_S, is_stale, num_bytes):
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(left, target)
+            return True
+    return False
+
+
+def _wait_ranks(
+    request: DiskRequest, step: int, timeout_s: float, is_stale: Callable[[], bool]
+) -> dict[int, bytes]:
+    """Wait for the small state of all ranks. Return, by rank, those that have come."""
+    found: dict[int, bytes] = {}
+    for _ in _polls(timeout_s, is_stale):
+        for rank in range(request.world_size):
+            if rank not in found:
+                left = _left_record(request.directory, step, request.num_sections, rank)
+                with contextlib.suppress(OSError):
+                    found[rank] = read_regular(left)
+        if len(found) == request.world_size:
+            break
+    return found
+
+
+def _never() -> bool:
+    return False
+
+
+# ---------------------------------------------------------------- one checkpoint
+
+
+class _Writer(dcp.FileSystemWriter):
+    def storage_meta(self) -> metadata.StorageMeta:
+        # The method of DCP stores the path of the hidden directory, as an object of pathlib.
+        return metadata.StorageMeta(save_id=self.save_id)
+
+    def finish(self, metadata: metadata.Metadata, results: list[list[WriteResult]]) -> None:
+        super().finish(metadata, results)
+        self.results = list(itertools.chain(*results))
+
+
+def save(
+    request: DiskRequest,
+    snapshot: StateSnapshot,
+    is_stale: Callable[[], bool] = _never,
+    *,
+    is_last: bool = False,
+) -> None:
+    """Write the checkpoint of a step, and publish it when the files of all ranks are there.
+
+    Args:
+        snapshot: the snapshot, on the CPU. Nothing may change it during the call. If there are
+            several shards, it is that of shard 0. The other shards must come from `leave_shard`.
+        is_stale: returns True after the end of the generation, when waiting is of little use.
+        is_last: the job ends with this step. It is published even if the small state of some ranks
+            is missing.
+
+    Raises:
+        CheckpointMissing: the file of a rank did not come in time. Nothing is published.
+        CheckpointError, OSError: the files cannot be written.
+    """
+    directory, world_size, num_shards = request.directory, request.world_size, request.num_shards
+    step, num_sections = snapshot.step, request.num_sections
+    pending = Path(f"{_hidden(directory, 'pending', step, num_sections)}-{secrets.token_hex(4)}")
+    pending.mkdir(parents=True)
+    try:
+        own = shard_dir(pending, 0, num_shards)
+        own.mkdir(exist_ok=True)
+        metadata_checksum = _write_snapshot(own, snapshot)
+        by_shard = [_measures(own)]
+        for shard in range(1, num_shards):
+            left = _left_shard(request, step, shard)
+            target = shard_dir(pending, shard, num_shards)
+            if not _wait_shard(left, target, is_stale):
+                raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
+            by_shard.append(read_json(target, _MEASURES, dict[str, tuple[int, int]]))
+            (target / _MEASURES).unlink()
+        files = {
+            name_in_shard(name, shard, num_shards): its
+            for shard, measures in enumerate(by_shard)
+            for name, its in measures.items()
+        }
+        timeout_s = STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S
+        records = _wait_ranks(request, step, timeout_s, is_stale)
+        missing = sorted(set(range(world_size)) - records.keys())
+        if missing and not is_last:
+            names = ", ".join(record_name(rank) for rank in missing)
+            raise CheckpointMissing(
+                f"a rank has failed or is slow, and has not written {names}", step=step
+            )
+        for rank, record in sorted(records.items()):
+            _write_durably(pending / record_name(rank), record)
+            files[record_name(rank)] = len(record), zlib.crc32(record)
+        manifest = Manifest(
+            FORMAT_VERSION, step, world_size, files, num_shards, num_sections, metadata_checksum
+        )
+        _write_durably(pending / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
+        for shard in range(num_shards):
+            _sync(shard_dir(pending, shard, num_shards))
+        _sync(pending)
+        _publish(pending, step_dir(directory, step), num_sections)
+    finally:
+        shutil.rmtree(pending, ignore_errors=True)  # it still exists if it was not published
+
+
+def _measures(path: Path) -> dict[str, tuple[int, int]]:
+    """Return the size and the CRC-32 of each file in a directory."""
+    return {file.name: measure(file) for file in sorted(path.iterdir())}
+
+
+def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> int:
+    """Write the files of a shard, and return the CRC-32 of its metadata."""
+    tensors: Tensors = {}
+    sections: dict[str, str] = {}
+    for section in SECTIONS:
+        for key, tensor in snapshot.section(section).items():
+            tensors[key] = tensor.resolve_conj().resolve_neg().contiguous()
+            sections[key] = section
+    metadata = bytearray(encode([snapshot.step, snapshot.tree, sections]))
+    tensors[METADATA_KEY] = torch.frombuffer(metadata, dtype=torch.uint8)
+    writer = _Writer(pending, sync_files=True)
+    try:
+        dcp.save(tensors, storage_writer=writer, no_dist=True)
+    except CheckpointException as error:  # a BaseException, which no caller would catch
+        causes = [cause for cause, _ in error.failures.values()]
+        problem = _first_cause(causes[0]) if causes else error
+        raise CheckpointError(str(problem), step=snapshot.step) from None
+    _write_index(pending, tensors, writer.results)
+    return zlib.crc32(metadata)
+
+
+def _first_cause(error: BaseException) -> BaseException:
+    """Return the error of the system, which `torch.save` hides behind an error of its own."""
+    return next((its for its in (error, error.__context__) if isinstance(its, OSError)), error)
+
+
+def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) -> None:
+    """Write the index with the offset of each tensor.
+
+    DCP stores each tensor as an archive of `torch.save`, and only knows the offset of the archive.
+    """
+    index = {}  # with the fields of `checkpoint_reader.Place`
+    reader = dcp.FileSystemReader(pending)
+    with open(pending / DATA, "rb") as file:
+        for result in results:
+            key, archive = result.index.fqn, result.storage_data
+            dtype = dtype_name(tensors[key].dtype)
+            index[key] = (dtype, tuple(tensors[key].shape), offset_in_file(reader, file, archive))
+    _write_durably(pending / INDEX, msgspec.json.encode(index))
+
+
+def _publish(pending: Path, final: Path, num_sections: int) -> None:
+    """Give a complete checkpoint its final name.
+
+    An intact checkpoint of this step stays, unless it has fewer sections. Both are equal if the
+    step was repeated, or if two ranks have written it.
+    """
+    if final.exists():
+        if _num_sections_of(final) >= num_sections and not problem_of(final):
+            return
+        if _exchange(pending, final):  # so that one of them exists at any time
+            _sync(final.parent)
+            return
+        _remove(final)
+    try:
+        os.rename(pending, final)
+    except OSError:
+        if problem_of(final):
+            raise
+    _sync(final.parent)
+
+
+def _num_sections_of(path: Path) -> int:
+    try:
+        return read_manifest(path).num_sections
+    except CheckpointCorrupt:
+        return -1
+
+
+def _write_durably(path: Path, data: bytes) -> None:
+    with open(path, "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def _sync(path: Path) -> None:
+    """Make the content of a file or directory durable."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+# ---------------------------------------------------------------- removing
+
+
+def _exchange(first: Path, second: Path) -> bool:
+    """Swap the names of two directories atomically. Return False if the file system cannot."""
+    rename = getattr(ctypes.CDLL(None), "renameat2", None)
+    at_cwd, exchange = -100, 2
+    names = (at_cwd, os.fsencode(first.absolute()), at_cwd, os.fsencode(second.absolute()))
+    return rename is not None and rename(*names, exchange) == 0
+
+
+def _remove(path: Path) -> None:
+    """Remove a checkpoint.
+
+    It gets a hidden name first. Otherwise a kill could leave half a checkpoint with its final name.
+    """
+    hidden = path.with_name(f".removing-{path.name}")
+    shutil.rmtree(hidden, ignore_errors=True)
+    try:
+        os.rename(path, hidden)
+    except FileNotFoundError:
+        return  # another writer has just removed it
+    shutil.rmtree(hidden, ignore_errors=True)
+
+
+def prune(directory: str | os.PathLike[str], keep: int, keep_every: int = 0) -> None:
+    """Remove checkpoints that are older than the newest complete ones.
+
+    Unfinished checkpoints that are older than the newest complete one are removed, too.
+
+    Args:
+        keep: the number of complete checkpoints that stay.
+        keep_every: all checkpoints whose step is divisible by this number stay, too. 0: none.
+    """
+    kept = list(itertools.islice(complete_versions(directory), keep))
+    if not kept:
+        return
+    for step in steps_in(directory):
+        if step < kept[-1][0] and (not keep_every or step % keep_every):
+            _remove(step_dir(directory, step))
+    _clear(directory, kept[0])
+
+
+def set_aside(directory: str | os.PathLike[str], steps: Iterable[int], after_step: int) -> Path:
+    """Move checkpoints into a new directory beside the others, where no job uses or removes them.
+
+    Args:
+        after_step: the older step from which the job continues.
+    """
+    name = f"set-aside-after-{step_dir(directory, after_step).name}"
+    names = (f"{name}-{number}" for number in itertools.count(2))
+    paths = (Path(directory, its) for its in itertools.chain([name], names))
+    place = next(path for path in paths if not os.path.lexists(path))
+    place.mkdir()
+    for step in steps:
+        os.rename(step_dir(directory, step), step_dir(place, step))
+    _sync(place)
+    _sync(place.parent)
+    return place
+
+
+def clear_pending(directory: str | os.PathLike[str]) -> None:
+    """Remove all unfinished checkpoints. Call this only if nobody writes any of them."""
+    _clear(directory, (math.inf, 0))
+
+
+def _clear(directory: str | os.PathLike[str], last: tuple[float, float]) -> None:
+    """Remove the hidden files and directories of the versions up to this one."""
+    for match in names_in(directory, _HIDDEN):
+        if (int(match[1]), int(match[2] or 0)) > last:
+            continue
+        path = Path(directory) / match[0]
+        if path.is_dir():
+            shutil.rmtree(path, ignore_errors=True)
+        else:
+            path.unlink(missing_ok=True)
+
+
+# ---------------------------------------------------------------- requests
+
+
+def write(
+    request: DiskRequest,
+    snapshot: StateSnapshot,
+    published: Callable[[int], None],
+    is_stale: Callable[[], bool] = _never,
+    *,
+    is_last: bool = False,
+) -> None:
+    """Write one shard. For shard 0, also publish the checkpoint, and remove old ones.
+
+    Args:
+        published: is called with the step when the checkpoint is complete.
+        is_stale, is_last: see `save`.
+
+    Raises:
+        CheckpointError, OSError: see `save`. An error is ignored if this step or a newer one is on
+            disk, because its publisher removes unfinished checkpoints.
+    """
+    directory = request.directory
+    try:
+        if request.shard > 0:
+            if is_last:
+                _remove_older_attempts(request, snapshot.step)
+            leave_shard(request, snapshot)
+            return
+        save(request, snapshot, is_stale, is_last=is_last)
+    except (OSError, CheckpointError):
+        if not is_superseded(directory, snapshot.step, request.num_sections):
+            raise
+        return
+    published(snapshot.step)
+    with contextlib.suppress(OSError, CheckpointError):  # the checkpoint is there in any case
+        prune(directory, request.keep, request.keep_every)
+
+
+def try_write(
+    request: DiskRequest,
+    snapshot: StateSnapshot,
+    published: Callable[[int], None],
+    is_stale: Callable[[], bool] = _never,
+) -> str:
+    """Call `write`, but return an error message instead of raising. Return "" on success."""
+    try:
+        write(request, snapshot, published, is_stale)
+    except Exception as error:
+        if request.shard == 0 and not is_stale():
+            # Otherwise the files of the ranks would accumulate on a full disk. A rank can be one
+            # step behind, and may still be asked to write that step.
+            with contextlib.suppress(OSError):
+                _clear(request.directory, (snapshot.step - 2, math.inf))
+        return f"checkpoint of step {snapshot.step} was not written: {error}"
+    return ""

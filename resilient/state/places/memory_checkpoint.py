@@ -1,0 +1,790 @@
+"""Checkpoints in the memory of the node, for the case that all ranks die at once.
+
+At intervals, the first rank of each shard on a node copies the committed state into memory that
+the agent holds (see resilient/protocol/node_memory.py). A thread makes the copy while the next
+forward and backward passes run. `wait_for_copies` waits for the end of the copy before anything
+changes the state. A checkpoint on disk also begins as such a copy. The writer process then writes
+the copy to disk.
+
+All ranks agree on the steps of these checkpoints, because each rank must keep its own small
+state of exactly these steps. To agree, the ranks exchange their
+`Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
+the checkpoints slow the training down by about 0.5 %.
+
+A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
+same step. The writer process also sends each shard that only one node has to the next node (see
+peer_checkpoint.py). So the ranks also report the progress of the last checkpoint to each other.
+Until all of its shards have arrived, the ranks keep the previous checkpoint, and begin no new one.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from resilient.errors import CheckpointError
+from resilient.host_memory import free_memory_bytes
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory import (
+    MAX_SHARDS,
+    SLOTS_PER_SHARD,
+    MemoryCheckpoint,
+    NodeMemory,
+    slots_of,
+)
+from resilient.state.encoding import decode, dtype_name, dtype_of, encode
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.copy_interval import Pace, interval
+from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
+from resilient.state.threads import start_thread
+
+AUTOMATIC = -1
+"""Stands for the smallest number of steps with which the checkpoints cost SHARE_OF_TIME."""
+
+SHARE_OF_TIME = 0.005
+"""All work of `resilient` should take less than 1 % of the time. The checkpoints get half of it."""
+
+MIN_INTERVAL = 4
+"""The smallest number of steps between two checkpoints, unless the user asks for less."""
+
+MAX_SHARE_OF_MEMORY = 0.5
+"""The largest part of the free memory that the checkpoints may use."""
+
+MAX_SHARE_FOR_DISK = 0.9
+"""The largest part of the free memory that the single slot for checkpoints on disk may use."""
+
+_LENGTH_BYTES = 8  # at the end of a checkpoint: the size of its metadata
+_SMALL_BYTES = 64 << 20
+_SPARE_BYTES = 1 << 20  # for metadata that grows
+_ABORT_CHECK_S = 0.05
+_NOT_READY, _READY, _IMPOSSIBLE = range(3)
+_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the minimum over all ranks decides
+_ALIGNMENT = 16
+
+
+Spec = tuple[str, str, tuple[int, ...], int]
+"""The name, dtype and shape of a tensor, and the position of its first byte in a slot."""
+
+
+def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
+    """Return the positions of these tensors in a flat buffer, and its size in bytes."""
+    specs, end = [], 0
+    for name, t in tensors.items():
+        specs.append((name, dtype_name(t.dtype), tuple(t.shape), end))
+        end += -(-t.nbytes // _ALIGNMENT) * _ALIGNMENT
+    return specs, end
+
+
+def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
+    """Return views of the tensors in a flat buffer, by name."""
+    tensors: Tensors = {}
+    for name, type_name, shape, start in specs:
+        # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
+        dtype, count = dtype_of(type_name), math.prod(shape)
+        flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
+        tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
+    return tensors
+
+
+class SlotContent(NamedTuple):
+    """The content of a slot.
+
+    Attributes:
+        snapshot: the state, as it is written to disk. Its tensors are in the slot.
+        request: how to write the snapshot to disk. None: it stays in memory.
+        began_ns: the value of `time.monotonic_ns()` when the copy began.
+    """
+
+    snapshot: StateSnapshot
+    request: DiskRequest | None
+    began_ns: int
+
+
+def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
+    """Return the content of a slot without copying it. It is valid until the slot is written."""
+    data = memory.read(slot, num_bytes)
+    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
+    encoded = data[-_LENGTH_BYTES - length : -_LENGTH_BYTES]
+    step, tree, specs, request, began_ns = decode(encoded)
+    snapshot = StateSnapshot.unflatten(step, tree, views_of(data, specs))
+    return SlotContent(snapshot, DiskRequest(*request) if request else None, began_ns)
+
+
+class Readiness(NamedTuple):
+    """The report of a rank to the other ranks, before they agree on a checkpoint.
+
+    Attributes:
+        status: whether the rank could write a checkpoint now.
+        cost_us: what the last checkpoint has cost on this rank.
+        step_us: the time of a step.
+        progress: the progress of its shard of the last checkpoint, from _SENDING to _DONE.
+    """
+
+    status: int
+    cost_us: int
+    step_us: int
+    progress: int
+
+
+class CopyRole(NamedTuple):
+    """The part that a rank plays in the memory checkpoints of a generation.
+
+    Attributes:
+        pair: the position of the rank's shard among the shards of its node. None: another rank
+            copies this shard.
+        num_pairs: the number of shards on its node.
+        own, disk: the slots to which the rank copies; see `ShardSlots`.
+        used: all slots that its node uses.
+        is_needed: a single fault would lose a shard without these checkpoints.
+        has_peers: some node sends a shard to the next one.
+        sends: the shard of this rank is sent.
+    """
+
+    pair: int | None = None
+    num_pairs: int = 1
+    own: range = range(0)
+    disk: range = range(0)
+    used: frozenset[int] = frozenset()
+    is_sharded: bool = False
+    is_needed: bool = False
+    has_peers: bool = False
+    sends: bool = False
+
+
+def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -> CopyRole:
+    """Return the role of a rank, given the node and the shard of each rank.
+
+    Args:
+        has_copies: the user wants copies of shards that a single fault would lose.
+    """
+    node, shard = places[rank]
+    nodes = sorted({its_node for its_node, _ in places})
+    shards, previous = (
+        sorted({other for its_node, other in places if its_node == wanted})
+        for wanted in (node, nodes[nodes.index(node) - 1])
+    )
+    holders = Counter(other for _, other in (set(places) if len(nodes) > 1 else places))
+    is_sharded = len(holders) > 1
+    is_needed = is_sharded and has_copies and 1 in holders.values()
+    has_peers = is_needed and len(nodes) > 1
+    writing_node = {other: its_node for its_node, other in reversed(places)}
+    used: set[int] = set()
+    role = CopyRole(None, len(shards), is_sharded=is_sharded, is_needed=is_needed)
+    for index, other in enumerate(shards):
+        own, _, disk = slots_of(index)
+        if not is_sharded:
+            disk = own
+        elif writing_node[other] != node:
+            disk = range(0)
+        used.update(own, disk)
+        if other == shard and places.index((node, shard)) == rank:
+            role = role._replace(pair=index, own=own, disk=disk)
+    for index, other in enumerate(previous):
+        if has_peers and holders[other] == 1:
+            used.update(slots_of(index).received)
+    sends = has_peers and holders[shard] == 1
+    return role._replace(used=frozenset(used), has_peers=has_peers, sends=sends)
+
+
+class MemoryCheckpoints:
+    """The memory checkpoints of one process, in all generations.
+
+    Attributes:
+        every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
+        training_thread_s: processor time that the training thread has spent on the last checkpoint.
+        pace: is given the time of each step.
+        must_wait: the script changes parameters between a commit and the next optimizer step, so a
+            copy must be complete before the script continues.
+
+    Args:
+        memory: memory of the node.
+        note: is called with each line that the user should read.
+        is_aborted: returns True if the generation is being aborted. A copy in progress then stops.
+        persists: the job writes checkpoints to disk while it trains.
+    """
+
+    def __init__(
+        self,
+        memory: NodeMemory,
+        every: int,
+        note: Callable[[str], None],
+        is_aborted: Callable[[], bool] = lambda: False,
+        *,
+        persists: bool = False,
+    ) -> None:
+        self._persists = persists
+        self.every = every
+        self.training_thread_s = 0.0
+        self.pace = Pace()
+        self.must_wait = False
+        self._memory = memory
+        self._note = note
+        self.is_aborted = is_aborted
+        self._status = _NOT_READY
+        self._role = CopyRole()
+        self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
+        self._num_bytes = 0  # the size that a slot needs
+        self._num_bytes_refused = 0  # size of the last checkpoint that was too large
+        self._reserving: threading.Thread | None = None
+        self._has_warned = False  # the user knows that the training waits for the disk
+        self._copies: dict[range, _Copy] = {}  # the last copy to the pair, and to the disk slot
+        self._interval = MIN_INTERVAL
+        self._is_automatic = True
+        self._due = sys.maxsize  # the step of the next call of `agree`
+        self._next = 0  # the step of the next checkpoint
+        self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
+        self._generation = -1
+        self._first_step = 0  # of the generation
+        self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
+        self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
+        self._is_strict = False  # the training waits if a checkpoint cannot begin in time
+        self._has_arrived = True  # whether the last checkpoint has reached the next nodes
+        self._sending_s = 0.0  # the processor time for sending the last checkpoint
+
+    # ------------------------------------------------------------ when
+
+    def enter(
+        self,
+        step: int,
+        every: int,
+        rank: int,
+        places: Sequence[tuple[int, int]],
+        generation: int = -1,
+        copy_every: int = 0,
+    ) -> None:
+        """Begin a generation that continues from this step.
+
+        Args:
+            every: the interval in steps on which the ranks have agreed. 0: there are no
+                checkpoints.
+            places: the node and the shard of each rank.
+            copy_every: the interval that applies if a single fault would lose a shard.
+        """
+        # While this process was idle, another process may have freed the mapped slots.
+        was_idle = generation > self._generation + 1
+        role = role_of(rank, places, has_copies=copy_every != 0)
+        if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
+            self._wait_reserved()
+            self._unmap(list(self._slots))
+        self._role = role
+        self._is_strict = role.is_needed and copy_every > 0
+        if self._role.is_needed:
+            every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
+        if self._status != _IMPOSSIBLE:
+            self._status = _NOT_READY
+        self._is_automatic = every == AUTOMATIC
+        self._interval = MIN_INTERVAL if self._is_automatic else every
+        self._agreed = (step, time.monotonic())
+        self._generation, self._first_step = generation, step
+        self._pending = self._whole = None
+        self.pace.restart()
+        self._sending_s, self._num_bytes_refused = 0.0, 0
+        self._next = step if self._role.is_needed else step + self._interval
+        # The first agreement only finds the memory, so it does not wait for a long interval.
+        self._due = min(self._next, step + MIN_INTERVAL) if every else sys.maxsize
+
+    def keep_best(
+        self,
+        gather: Callable[[bytes], list[bytes]],
+        needed: tuple[int, int] | None,
+        sharding_id: int,
+    ) -> None:
+        """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
+
+        The ranks prefer a checkpoint that would survive more faults, and then the newest one. If it
+        is of the resume point, and a new one would not be safer, it takes the place of the first
+        checkpoint of this generation.
+
+        Args:
+            gather: an all-gather of bytes over all ranks.
+            needed: the step and the sharding id of a checkpoint that must stay.
+            sharding_id: that of this generation.
+        """
+        found = self._memory.checkpoints() if self._role.pair == 0 else []
+        holders: dict[tuple[int, ...], Counter[int]] = {}
+        own = {(it.generation, it.step, it.sharding_id, it.num_shards, it.shard) for it in found}
+        for data in gather(encode(sorted(own))):
+            for *key, shard in decode(data):
+                holders.setdefault(tuple(key), Counter())[shard] += 1
+
+        def worth(key: tuple[int, ...]) -> tuple[int, ...]:
+            generation, step, its_id, num_shards = key
+            num_nodes = min(2, *(holders[key][shard] for shard in range(num_shards)))
+            return (step, its_id) == needed, bool(its_id), num_nodes, step, -generation
+
+        if holders and not self.is_aborted():
+            generation, step, its_id, _ = best = max(holders, key=worth)
+            self._whole = generation, step
+            is_needed, _, num_nodes, *_ = worth(best)
+            if is_needed and its_id == sharding_id and num_nodes >= 1 + self._role.has_peers:
+                self._next = self._due = step + self._interval
+            self._erase_up_to((self._generation, -1))
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this generation makes memory checkpoints. It is the same on all ranks."""
+        return self._due != sys.maxsize
+
+    def is_due(self, step: int) -> bool:
+        """Return whether all ranks have to call `agree` at this step."""
+        return step >= self._due
+
+    def report(self, step: int, num_bytes: int) -> Readiness:
+        """Return what the other ranks must know, and enlarge the slots if they are too small.
+
+        Args:
+            num_bytes: size of the state.
+        """
+        self._num_bytes = max(num_bytes + _SPARE_BYTES, self._num_bytes_refused)
+        if self._slots:
+            self._prepare()
+        last_step, last_s = self._agreed
+        step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
+        progress, copy = self._progress(), self._copies.get(self._role.own)
+        cost_s = self.training_thread_s + (copy.waited_s if copy else 0.0)  # this much is certain
+        # Sending goes on for longer than the pace looks, and receiving costs about as much.
+        cost_s = max(cost_s, self.pace.slowdown_s) + 2 * self._sending_s
+        return Readiness(self._status, int(1e6 * cost_s), int(1e6 * step_s), progress)
+
+    def _progress(self) -> int:
+        """Return the progress of this rank's shard of the last checkpoint."""
+        if self._pending is None or self._role.pair is None:
+            return _DONE
+        if self._role.is_sharded:
+            self._wait_copied(self._role.own)
+        memory = self._memory
+        newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
+        if newest is None or newest.version < self._pending:
+            return _FAILED
+        if not self._role.sends:
+            return _DONE
+        if newest in memory.unsent() and memory.is_writer_alive:
+            return _SENDING
+        cost_s = memory.sending_cost_s(newest)
+        self._sending_s = cost_s or 0.0
+        return _NOT_SENT if cost_s is None else _DONE
+
+    def agree(self, step: int, reports: Sequence[Readiness], *, is_extra: bool = False) -> bool:
+        """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
+
+        If the training has to wait, `is_due` stays True for this step.
+
+        Args:
+            reports: the results of `report` on all ranks, in the order of the ranks.
+            is_extra: write one if possible, even if it is not time. The next one does not move.
+        """
+        if self._role.pair is not None:
+            self._prepare()
+        else:
+            self._status = _READY
+        statuses = {its.status for its in reports}
+        self._conclude(step, min(its.progress for its in reports))
+        is_time = step >= self._next
+        begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
+        if begins:
+            self._pending = self._generation, step
+        if begins and not is_extra:  # the step after an extra one includes an evaluation
+            self.pace.copy_begins(step)
+        if is_time and (begins or not self._role.is_needed):
+            self._schedule(step, reports)
+        # If one rank has no memory, all ranks make no checkpoints in this generation.
+        self._due = sys.maxsize if _IMPOSSIBLE in statuses else self._next_agreement(step)
+        return begins
+
+    def _next_agreement(self, step: int) -> int:
+        """Return the step of the next call of `agree`. If it is this step, the training waits."""
+        is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
+        if not self._role.is_sharded or not (is_late or self._pending):
+            return self._next
+        if step == self._first_step or (is_late and self._is_strict and self._has_arrived):
+            return step
+        return soon if is_late else min(soon, self._next)
+
+    def _schedule(self, step: int, reports: Sequence[Readiness]) -> None:
+        """Choose the step of the next checkpoint."""
+        if self._is_automatic and step > self._first_step:
+            cost_s = max(its.cost_us for its in reports) / 1e6
+            step_s = max(min(its.step_us for its in reports), 1) / 1e6
+            self._interval = interval(
+                cost_s, step_s, SHARE_OF_TIME, last=self._interval, bounds=(MIN_INTERVAL, 1000)
+            )
+        self._agreed = (step, time.monotonic())
+        self._next = step + self._interval
+
+    def _conclude(self, step: int, progress: int) -> None:
+        """If the last checkpoint has ended on all nodes, remove what is not needed any more."""
+        version = self._pending
+        if version is None or progress == _SENDING:
+            return
+        self._pending = None
+        if progress != _FAILED:
+            self._whole, self._has_arrived = version, progress == _DONE
+            if self._role.pair == 0:
+                self._memory.free_except(self._role.used)
+            if self._role.pair == 0 and self._role.is_sharded:
+                is_on_peers = self._role.has_peers and progress == _DONE
+                self._memory.set_whole(version[1], is_on_peers=is_on_peers)
+        elif self._role.is_needed:
+            self._next = min(self._next, step + 1)
+        if self._role.is_sharded:
+            self._erase_up_to(version)
+
+    def _erase_up_to(self, version: tuple[int, int]) -> None:
+        """Erase this version and all older ones from the pairs, except for the whole one.
+
+        Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
+        """
+        has_whole = False  # the pair of an unsharded state can have the same version twice
+        for its in self._memory.checkpoints():
+            is_own = its.slot in self._role.own
+            is_received = its.slot in slots_of(its.slot // SLOTS_PER_SHARD).received
+            if its.version == self._whole and not (is_own and has_whole):
+                has_whole |= is_own
+            elif its.version <= version and (is_own or (is_received and self._role.pair == 0)):
+                self._memory.erase(its.slot)
+
+    def _prepare(self) -> None:
+        """Begin to enlarge the slots if they are too small, and update the status."""
+        if self._status == _IMPOSSIBLE or (self._reserving and self._reserving.is_alive()):
+            return
+        has_room = len(self._fitting(self._role.own, self._num_bytes)) == 2
+        self._status = _READY if has_room else _NOT_READY
+        if has_room:
+            return
+        if self._num_bytes < _SMALL_BYTES:
+            self._reserve_pair(self._num_bytes)
+        else:  # this takes about 1 s for each GiB
+            # A daemon thread that is still in torch when Python exits would abort the process.
+            self._reserving = start_thread(
+                "resilient-reserve", self._reserve_pair, self._num_bytes, daemon=False
+            )
+
+    # ------------------------------------------------------------ memory
+
+    def _fitting(self, slots: range, num_bytes: int) -> set[int]:
+        """Return the slots in this range that are mapped and large enough."""
+        mapped = self._slots
+        return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
+
+    def _reserve_pair(self, num_bytes: int) -> None:
+        problem = self._reserve(self._role.own, num_bytes, MAX_SHARE_OF_MEMORY)
+        if not problem and self._role.is_sharded and self._persists and self._role.disk:
+            # If this fails, `_reserve_for_disk` tries again, and tells the user.
+            self._reserve(self._role.disk, num_bytes, MAX_SHARE_OF_MEMORY)
+        self._status = _IMPOSSIBLE if problem else _READY
+        if problem:
+            fault = "a shard is lost" if self._role.is_needed else "all ranks die"
+            self._note(
+                f"memory checkpoints are off, because this node has no memory for them: {problem}. "
+                f"If {fault}, the job can only continue from a checkpoint on disk"
+            )
+
+    def _reserve_for_disk(self, num_bytes: int) -> None:
+        """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
+        if self._status == _READY and not self._role.is_sharded:
+            self._status = _NOT_READY
+        first = self._role.disk[:1]
+        problem = self._reserve(first, num_bytes, MAX_SHARE_FOR_DISK)
+        if problem and not self._has_warned:
+            self._has_warned = True
+            self._note(
+                "the training waits while checkpoints are written, because this node has no "
+                f"memory for copies of the state: {problem}"
+            )
+
+    def _reserve(self, slots: range, num_bytes: int, share: float) -> str:
+        """Reserve and map slots of this rank. Return the reason for a failure, or "".
+
+        Args:
+            share: the largest part of the free memory that the slots of all pairs may take. The
+                other ranks of the node reserve theirs at the same time.
+        """
+        assert self._role.pair is not None
+        if self._role.num_pairs > MAX_SHARDS:
+            return f"it has more than {MAX_SHARDS} shards"
+        num_bytes += _SPARE_BYTES
+        end = SLOTS_PER_SHARD * self._role.num_pairs
+        of_node = [
+            its for slot in slots for its in range(slot % SLOTS_PER_SHARD, end, SLOTS_PER_SHARD)
+        ]
+        try:
+            free_bytes = free_memory_bytes()
+            reserved = [self._memory.num_reserved_bytes(slot) for slot in of_node]
+            needed_bytes = sum(max(num_bytes - its_bytes, 0) for its_bytes in reserved)
+            if needed_bytes > share * free_bytes:
+                needed_gib, free_gib = needed_bytes / 2**30, free_bytes / 2**30
+                return f"they need {needed_gib:.1f} GiB, and {free_gib:.1f} GiB are free"
+            self._unmap(slots)
+            for slot in slots:
+                self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes))
+        except (OSError, MemoryError, RuntimeError) as error:
+            return str(error) or type(error).__name__
+        return ""
+
+    def _wait_reserved(self) -> None:
+        if thread := self._reserving:
+            thread.join()
+
+    def _unmap(self, slots: Iterable[int]) -> None:
+        """Unmap the slots in this process. Their content stays in the memory of the node."""
+        self._wait_copied()
+        for slot in self._slots.keys() & slots:
+            self._slots.pop(slot).close()
+
+    # ------------------------------------------------------------ writing
+
+    @property
+    def can_write(self) -> bool:
+        """Whether this rank makes memory checkpoints, and has the memory for them."""
+        return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
+
+    def begin(
+        self, label: StateCopy, snapshot: StateSnapshot, request: DiskRequest | None = None
+    ) -> bool:
+        """Start to copy a state into the memory of the node.
+
+        Args:
+            label: says to which generation and shard the state belongs.
+            snapshot: the state. Its tensors must not change before `wait_for_copies`.
+            request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
+
+        Returns:
+            False if there is no memory for the state.
+        """
+        self._wait_reserved()
+        slots = self._role.own if request is None else self._role.disk
+        self._wait_copied(slots)
+        step = snapshot.step
+        sources = {name: local_of(tensor) for name, tensor in snapshot.flatten().items()}
+        specs, end = lay_out(sources)
+        encoded = encode([step, snapshot.tree, specs, request, time.monotonic_ns()])
+        tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
+        num_bytes = end + len(tail)
+        if request is not None and not self._fitting(slots, num_bytes):
+            self._reserve_for_disk(num_bytes)
+        if not self._fitting(slots, num_bytes):
+            self._num_bytes_refused = num_bytes
+            return False
+        # An empty slot is used first, then one with this step, then the oldest one. So a section
+        # that writes its step again leaves an older step.
+        order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
+        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
+        if self._role.is_sharded and request is None:
+            free -= order.keys()  # see `_conclude`
+        if not free:
+            return False
+        slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
+        self._memory.erase(slot)
+        # A section may run between two copies of one step, so a recovery must not mix their shards.
+        # Without a sharding id, the copy for the disk is never used for a recovery.
+        is_double = self._role.is_sharded and request is not None and self.is_due(step)
+        shard = label.shard, label.num_shards, 0 if is_double else label.sharding_id
+        number = time.monotonic_ns()
+        checkpoint = MemoryCheckpoint(number, step, label.generation, num_bytes, *shard, slot)
+        mapped = self._slots[slot]
+
+        def done(problem: str) -> None:
+            if not problem:
+                mapped.data[end:num_bytes] = tail
+                if request is not None:
+                    self._memory.submit(checkpoint)
+                elif self._role.sends:
+                    self._memory.request_sending(checkpoint)
+                self._memory.complete(checkpoint)
+            elif request is not None:
+                self._note(f"checkpoint of step {step} was not written: {problem}")
+
+        self._copies[slots] = _Copy(mapped.views(specs), sources, done)
+        if self.must_wait:
+            self.wait_for_copies()
+        return True
+
+    def _wait_copied(self, slots: range | None = None) -> None:
+        """Wait for the copy to these slots, or for all copies."""
+        for its_slots, copy in list(self._copies.items()):
+            if slots in (None, its_slots):
+                copy.join()
+
+    def is_writing_to_disk(self) -> bool:
+        """Return whether the writer process is still writing a slot of this rank to disk."""
+        self._wait_copied(self._role.disk)
+        return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self._memory.submitted())
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait until the writer process has written or abandoned all checkpoints.
+
+        Call this only while no rank trains.
+        """
+        self._wait_copied()
+        memory, deadline_s = self._memory, time.monotonic() + timeout_s
+        memory.mark_stale()
+        while memory.submitted() and time.monotonic() < deadline_s and memory.is_writer_alive:
+            time.sleep(0.005)
+
+    def wait_for_copies(self) -> None:
+        """Wait until the state may change."""
+        for copy in self._copies.values():
+            copy.wait_for_copies(self.is_aborted)
+            self.must_wait |= copy.is_torn
+
+    def stop(self) -> None:
+        """Stop the copy in progress, because the state is about to be replaced.
+
+        The writer process then waits only briefly for the files of other ranks.
+        """
+        self._memory.mark_stale()
+        for copy in self._copies.values():
+            copy.stop()
+
+    def erase_after(self, step: int) -> None:
+        """Erase the checkpoints after this step, so that their slots are reused first."""
+        for checkpoint in self._memory.checkpoints():
+            if checkpoint.step > step:
+                self._memory.erase(checkpoint.slot)
+
+    def erase(self, checkpoint: MemoryCheckpoint) -> None:
+        self._memory.erase(checkpoint.slot)
+
+    def erase_unsharded(self) -> None:
+        """Remove the checkpoints of a state without shards."""
+        self.stop()
+        for checkpoint in self._memory.checkpoints():
+            if checkpoint.num_shards == 1:
+                self.erase(checkpoint)
+
+    # ------------------------------------------------------------ reading
+
+    def newest_whole(self) -> MemoryCheckpoint | None:
+        """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
+
+        Call this only while this rank does not train.
+        """
+        self._wait_copied()
+        found = self._memory.checkpoints()
+        return next((its for its in found if (its.num_shards, its.sharding_id) == (1, 0)), None)
+
+    def steps(self) -> list[int]:
+        """Return the steps of the complete checkpoints."""
+        return [checkpoint.step for checkpoint in self._memory.checkpoints()]
+
+    def find(self, step: int, sharding_id: int = 0) -> list[MemoryCheckpoint]:
+        """Return the complete checkpoints of a step, newest first."""
+        found = self._memory.checkpoints()
+        return [its for its in found if (its.step, its.sharding_id) == (step, sharding_id)]
+
+    def read(self, checkpoint: MemoryCheckpoint) -> SlotContent:
+        """Return the content of a checkpoint; see `read_slot`."""
+        return read_slot(self._memory, checkpoint.slot, checkpoint.num_bytes)
+
+
+class _MappedSlot:
+    """A slot to which this process can write, and also its GPU if it uses one."""
+
+    def __init__(self, data: mmap.mmap) -> None:
+        self.data = data
+        self.flat = flat = torch.frombuffer(data, dtype=torch.uint8)
+        self._is_pinned = torch.cuda.is_initialized()
+        self._specs: list[Spec] = []
+        self._views: Tensors = {}
+        if self._is_pinned:
+            runtime, portable = torch.cuda.cudart(), 1
+            error = runtime.cudaHostRegister(flat.data_ptr(), flat.numel(), portable)
+            torch.cuda.check_error(error)
+        else:
+            flat[::4096].max()  # so that the first copy does not wait for the page table
+
+    def views(self, specs: list[Spec]) -> Tensors:
+        """Return views of the slot. They are cached, because creating them delays the training."""
+        if specs != self._specs:
+            self._specs, self._views = specs, views_of(self.data, specs)
+        return self._views
+
+    def close(self) -> None:
+        """Unregister the pinned memory, because the next mapping may get the same addresses."""
+        if self._is_pinned:
+            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
+
+
+class _Copy:
+    """A copy of the state that a background thread is making.
+
+    The copies of GPU tensors must follow the work that is queued on the current stream. So the
+    training thread starts these copies.
+
+    Attributes:
+        waited_s: the time that the training thread has waited.
+        is_torn: the script has changed a tensor while it was copied.
+
+    Args:
+        done: is called at the end, with the reason why the copy has failed, or with "".
+    """
+
+    def __init__(self, copies: Tensors, sources: Tensors, done: Callable[[str], None]) -> None:
+        self.waited_s = 0.0
+        self.is_torn = False
+        self._done = done
+        self._sources = list(sources.values())
+        self._versions = versions_of(self._sources)
+        self._lock = threading.Lock()
+        self._may_change = False  # True after `wait_for_copies`: the sources may change
+        self._is_stopped = False
+        self._is_read = threading.Event()  # set when the CPU tensors have been copied
+        pairs = list(zip(copies.values(), self._sources, strict=True))
+        self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
+        self._to_host = ToHost()
+        self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])
+        self._thread = start_thread("resilient-memory-checkpoint", self._run)
+
+    def _run(self) -> None:
+        try:
+            with torch.no_grad():
+                for copy, source in self._on_cpu:
+                    if self._is_stopped:
+                        raise CheckpointError("the generation has ended during the copy")
+                    copy.copy_(source)
+            self._look_for_changes()
+            self._is_read.set()
+            self._to_host.wait()
+            self._look_for_changes()
+            if self.is_torn:
+                raise CheckpointError("the script has changed parameters between two steps")
+            self._done("")
+        except Exception as error:
+            self._done(str(error) or type(error).__name__)
+        finally:
+            with self._lock:  # an optimizer may replace its tensors, whose memory is then free
+                self._sources, self._versions, self._on_cpu = [], [], []
+            self._is_read.set()
+
+    def _look_for_changes(self) -> None:
+        with self._lock:
+            if not self._may_change:
+                self.is_torn |= versions_of(self._sources) != self._versions
+
+    def wait_for_copies(self, is_aborted: Callable[[], bool]) -> None:
+        if self._may_change:
+            return
+        began_s = time.monotonic()
+        while not self._is_read.wait(_ABORT_CHECK_S):
+            self._is_stopped |= is_aborted()
+        self._look_for_changes()
+        with self._lock:
+            self._may_change = True
+        self._to_host.wait_for_copies()
+        self.waited_s += time.monotonic() - began_s
+
+    def join(self) -> None:
+        self._thread.join()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self.join()

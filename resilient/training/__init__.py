@@ -1,1 +1,0 @@
-"""The `Job` of a train function, with its steps, its epochs and its sections."""
