@@ -231,7 +231,7 @@ class TrainCall:
             context.first_world_size,
             self._saved_tree,
             lambda: context.streams.claim(hooks.name),
-            context.protected.note_changes if generation_context.resume_point.is_start else None,
+            context.protected.changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
@@ -252,14 +252,14 @@ class TrainCall:
         self._has_requested_batch = True
         context = self.context
         is_first_call = self.generation_context.generation == 0 and not self.epochs.are_restored
-        if is_first_call and not context.protected.is_untouched():
+        if is_first_call and not context.protected.live.is_untouched():
             raise ConfigError(
                 "parameters were changed between job.protect() and the first batch. After a "
                 "fault, this code would overwrite trained parameters. Initialise or load the "
                 "parameters before job.protect()"
             )
         if not self.epochs.loaders:  # else `Epochs` does this
-            context.protected.rewind_rng()
+            context.protected.replay.rewind_rng()
 
     # ------------------------------------------------------------ the state
 
@@ -310,13 +310,13 @@ class TrainCall:
         if context.checkpoints is not None and self.generation_context.rank == 0:
             starts.leave_newer(context.checkpoints, self.generation_context.resume_point)
         if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
-            context.protected.compare_tensors(has_ddp=steps.gradients.has_ddp)
+            context.protected.replicas.compare_tensors(has_ddp=steps.gradients.has_ddp)
         if self.epochs.are_restored:
             # The code between `protect` and `job.epochs` runs again, and may draw a fixed random
             # tensor. `job.epochs` then sets the generators to those of the restored step.
             context.random_state.write(generators)
-            context.protected.expect_repetition(is_unknown=self.epochs.repeats_later_code)
-            context.protected.drop_added_groups()
+            context.protected.replay.expect_repetition(is_unknown=self.epochs.repeats_later_code)
+            context.protected.replay.drop_added_groups()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
         self._checks = ScriptChecks(objects, self.generation_context, steps)
@@ -327,7 +327,7 @@ class TrainCall:
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
         if self.epochs.loaders:
-            context.protected.watch_writes()
+            context.protected.replay.watch_writes()
         else:
             context.injector.reached_loop(step)
         steps.check()
@@ -416,7 +416,7 @@ class TrainCall:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
         elif context.parallel is None:
             # A script may leave FSDP2 out if only a single rank is left.
-            old = generation_context.resume_point, context.protected.placement
+            old = generation_context.resume_point, context.protected.live.placement
             if all(its.sharding_id < MIN_ID_OF_TABLES for its in old):
                 return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
@@ -458,7 +458,7 @@ class TrainCall:
     def _name_changes(self) -> None:
         """Say once how the script differs from the checkpoint of an earlier start."""
         changes, step = (
-            self.context.protected.take_changes(),
+            self.context.protected.changes.take(),
             self.generation_context.resume_point.step,
         )
         if changes and self.generation_context.rank == 0:
@@ -493,7 +493,7 @@ class TrainCall:
             raise ConfigError("job.skip() comes after job.protect()")
         if self.steps.rounds is not None:
             self.steps.rounds.refuse_within("job.skip()")
-        if self.context.protected.stepped:
+        if self.context.protected.live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self.steps.end_step(always=True)
         if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
@@ -555,7 +555,7 @@ class TrainCall:
             torch.accelerator.synchronize(self.device)
         self.monitors.finish()
         if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
-            self.context.protected.end_function()
+            self.context.protected.result.end_function()
         self._stop_if_due()
         self.steps.check()
 

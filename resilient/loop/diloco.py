@@ -7,7 +7,7 @@ optimizer* takes this average as the gradient of the parameters with which the r
 
 **One round is one committed step.** The parameters are equal on all ranks after each round, so they
 can be restored like those of DDP. But the inner steps overwrite them. Therefore, the committed
-state is a copy in host memory (`Protected.keeps_copy`), which also gives the beginning of a round.
+state is a copy in host memory (`LiveState.keeps_copy`), which also gives the beginning of a round.
 
 The state of the inner optimizer differs between the groups, and is never exchanged in a healthy
 job. A surviving rank keeps its own. A new rank gets that of another rank, from its group if
@@ -84,7 +84,7 @@ class Rounds:
         ranks = [other for other, its in enumerate(gather_words([node], None)) if its == [node]]
         size = options.group_size or len(ranks)
         first = ranks.index(rank) // size * size
-        protected.local_group = ranks[first]
+        protected.context.local_group = ranks[first]
         self.group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
 
     def make_outer_optimizer(self, objects: Mapping[str, Any], params: list[Tensor]) -> Optimizer:
@@ -156,7 +156,7 @@ class Rounds:
     @torch.no_grad()
     def _exchange(self) -> None:
         params = self._outer.param_groups[0]["params"]
-        before = self._protected.committed_parameters()
+        before = self._protected.live.committed_parameters()
         inner_gradients = [param.grad for param in params]
         self._outer.zero_grad()
         for bucket in _buckets(params):
@@ -171,7 +171,7 @@ class Rounds:
                     param.grad = part.view(param.shape).to(param.dtype)
             self._outer.step()  # it leaves out the parameters without a gradient
             self._outer.zero_grad()
-            self._protected.progress()
+            self._protected.context.progress()
         for param, gradient in zip(params, inner_gradients, strict=True):
             param.grad = gradient
 

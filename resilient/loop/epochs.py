@@ -114,6 +114,7 @@ class Epochs(Replicated):
         self.repeated_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
+        self._replay, self._changes = context.protected.replay, context.protected.changes
         self._is_in_epoch = False
         self._is_in_loop = False  # the script has not asked for the epoch after the current one
         self._was_left = False  # the train function has returned without asking for it
@@ -190,12 +191,12 @@ class Epochs(Replicated):
                 "job.loader() returned"
             )
         self._enter_loop(num_epochs, max_steps, line)
-        self._protected.keep_settings()
+        self._changes.keep_settings()
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
             self._rewind()
             if self._loop < self._restored_loop:
-                self._protected.drop_added_groups()
+                self._replay.drop_added_groups()
                 return
             if self.has_returned:
                 self._skip_the_rest()
@@ -222,7 +223,7 @@ class Epochs(Replicated):
 
     def _end_loop(self, *, is_sure: bool) -> None:
         """Keep the result, because the code after the loop may overwrite it."""
-        if self._protected.checkpoint_directory is None:
+        if self._protected.context.checkpoint_directory is None:
             return
         if self._is_in_epoch:
             self._steps.end_batches()
@@ -272,7 +273,7 @@ class Epochs(Replicated):
         if is_restored and self._generation_context.resume_point.is_start:
             old = {"the number of epochs": before, "max_steps": self._total_steps}
             new = dict(zip(old, (num_epochs, max_steps), strict=True))
-            self._protected.note_changes(settings.differences(old, new))
+            self._changes.note(settings.differences(old, new))
         elif is_restored and before != num_epochs:
             raise ConfigError(
                 f"job.epochs({num_epochs}) was job.epochs({before}) before the fault: give it the "
@@ -286,16 +287,16 @@ class Epochs(Replicated):
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
         self._steps.begin_epoch()
-        self._protected.forget_result()
-        self._protected.watch_writes()
+        self._protected.result.forget()
+        self._replay.watch_writes()
         if self._context.exact:  # the generators are not a part of the state then
             set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
         start = self._rank_state.epoch_start if self._is_within_batches else None
         if start is None:
-            self._start = self._protected.read_epoch_start(self._context.step)
+            self._start = self._replay.read_epoch_start(self._context.step)
             return
         self._start, self.repeated_step = start, start.step
-        self._protected.repeat_epoch(start)
+        self._replay.repeat_epoch(start)
 
         def warn(*_: Any) -> None:
             if not torch.compiler.is_compiling():
@@ -312,7 +313,7 @@ class Epochs(Replicated):
             return
         self._has_used_progress = True
         if self._generation_context.resume_point.is_start:  # the rates so far are settings
-            self._protected.read_rates(self._start, keeps_new=True)
+            self._changes.read_rates(self._start, keeps_new=True)
 
     def may_train(self, place: str) -> bool:
         """Return whether the script may train on a new iterator over a protected loader.
@@ -350,21 +351,21 @@ class Epochs(Replicated):
         self._rank_state.set_anchor("batches")
         if not self._is_within_batches or self._rank_state.epoch_start is None:
             drawn = start.generators.without(self._context.random_state.read())
-            start = replace(start, generators=drawn, rates=self._protected.read_rates(start))
+            start = replace(start, generators=drawn, rates=self._changes.read_rates(start))
             self._rank_state.epoch_start = start
         elif not self._steps.has_committed:  # the restored state has the changes of this code
             # Another rate is a new setting, unless it may follow from the newer model or step.
             if self._generation_context.resume_point.is_start:
-                rates = self._protected.read_rates(start, keeps_new=not self._has_used_progress)
+                rates = self._changes.read_rates(start, keeps_new=not self._has_used_progress)
                 self._name_late_rates(start)
                 self._rank_state.epoch_start = replace(self._rank_state.epoch_start, rates=rates)
             self._rewind()
-        self._protected.begin_batches()
+        self._replay.begin_batches()
         self._steps.begin_batches()
 
     def _name_late_rates(self, start: EpochStart) -> None:
         """Say which other rates of the code before the batches have no effect in this epoch."""
-        changes = self._protected.describe_dropped_rates(start)
+        changes = self._changes.describe_dropped_rates(start)
         if changes and self._generation_context.rank == 0:
             say(
                 f"the code before the batches sets other values than when this epoch began: "
@@ -379,7 +380,7 @@ class Epochs(Replicated):
         self._start = replace(self._start, peeks=(*self._start.peeks, place))
         if self._steps.phase is not StepPhase.BEFORE_BATCHES:
             self._steps.begin_epoch()
-            self._protected.watch_writes()
+            self._replay.watch_writes()
 
     def _end(self, *, has_returned: bool = False) -> None:
         """End the epoch that has begun, if there is one."""
@@ -424,8 +425,8 @@ class Epochs(Replicated):
 
     def _rewind(self) -> None:
         """Undo what the function has done to protected objects since they were restored."""
-        self._protected.rewind_modules()
-        self._protected.rewind_small_state()
+        self._replay.rewind_modules()
+        self._replay.rewind_small_state()
 
     def _warn_of_newer_model(self, where: str) -> None:
         if self._generation_context.rank == 0:

@@ -79,13 +79,13 @@ class FrameworkLoop:
         self._call.context.page.set_total_steps(num_steps)
 
     def note_changes(self, before: dict[str, Any], now: dict[str, Any]) -> None:
-        self._call.context.protected.note_changes(differences(before, now))
+        self._call.context.protected.changes.note(differences(before, now))
 
     def keep_settings(self) -> None:
-        self._call.context.protected.keep_settings()
+        self._call.context.protected.changes.keep_settings()
 
     def rewind(self) -> None:
-        self._call.context.protected.rewind_small_state()
+        self._call.context.protected.replay.rewind_small_state()
 
     def commit(self) -> None:
         self._call.commit()

@@ -162,8 +162,8 @@ def _flip_bit(protected: Protected) -> None:
 
     from resilient.state.snapshot import local_of
 
-    protected.wait_for_copies()
-    for tensor in map(local_of, protected.live_tensors().values()):
+    protected.context.wait_for_copies()
+    for tensor in map(local_of, protected.live.tensors().values()):
         if tensor.is_floating_point() and tensor.element_size() > 1 and tensor.any():
             index = torch.unravel_index(tensor.abs().argmax(), tensor.shape)
             tensor.data[tuple(map(int, index))].view(1).view(torch.uint8)[-2] ^= 0x40

@@ -42,11 +42,11 @@ class Monitors:
         """Add the monitors to the steps, after the state was restored."""
         steps = self._steps
         steps.between_steps += [self._run_tasks, self._compare_small_state]
-        if every := self._protected.verify_every:
+        if every := self._protected.context.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)
             steps.between_steps.append(self._verify_if_due)
         else:
-            steps.between_steps += [self._checkpoint_on_disk, self._protected.checkpoint_in_memory]
+            steps.between_steps += [self._checkpoint_on_disk, self._protected.memory.checkpoint]
             steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self._run_tasks]
@@ -91,7 +91,7 @@ class Monitors:
         self._may_lack_checkpoint &= newest_due > 0
         if not is_due and not self._may_lack_checkpoint:
             return
-        survey = self._protected.survey_disk(step, lists=not is_due)
+        survey = self._protected.disk.survey(step, lists=not is_due)
         if survey.is_busy or survey.is_lost:
             self._may_lack_checkpoint |= survey.is_lost
             if is_regular and survey.is_busy and self._generation_context.rank == 0:
@@ -108,11 +108,11 @@ class Monitors:
         stop during an evaluation would lose all steps since the newest checkpoint.
         """
         protected, step = self._protected, self._context.step
-        protected.checkpoint_before_last_step()
-        has_copy = protected.has_memory_checkpoints or protected.keeps_copy
+        protected.memory.checkpoint_before_last_step()
+        has_copy = protected.memory.is_on or protected.live.keeps_copy
         if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
             return
-        survey = protected.survey_disk(step, lists=True)
+        survey = protected.disk.survey(step, lists=True)
         if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
             self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
 
@@ -120,7 +120,7 @@ class Monitors:
         """Replace the checkpoint of this step, because it lacks a section that runs only once. If
         it is still being written, the training does not wait, and a later step is written."""
         if (step := self._context.step) == self._written_step:
-            survey = self._protected.survey_disk(step, lists=False)
+            survey = self._protected.disk.survey(step, lists=False)
             if survey.is_busy or survey.is_lost:
                 self._is_overdue = True
             else:
@@ -129,7 +129,7 @@ class Monitors:
     def _persist(self, step: int, *, waits: bool = False) -> None:
         checkpoints, self._written_step = self._context.checkpoints, step
         if checkpoints is not None and self._context.client.may_persist:
-            self._protected.persist(
+            self._protected.disk.persist(
                 step,
                 checkpoints.directory,
                 keep=checkpoints.keep,
@@ -173,11 +173,11 @@ class Monitors:
         is_first, verifier.last_due_step = verifier.last_due_step is None, step
         self._checkpoint_on_disk()
         if is_first or step % verifier.every == 0:  # the first call only reserves the memory
-            self._protected.checkpoint_in_memory()
+            self._protected.memory.checkpoint()
 
     def _compare_tensors(self, verifier: Verifier) -> None:
         """Raise Interrupted if the states of the ranks differ."""
-        mismatch = verifier.compare(self._steps.step, self._protected.live_tensors())
+        mismatch = verifier.compare(self._steps.step, self._protected.live.tensors())
         self._steps.mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
         self._steps.check()
 

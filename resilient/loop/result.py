@@ -2,13 +2,13 @@
 
 Many scripts load their best weights at the end, for a test or an export. A checkpoint with these
 weights and the optimizer of the last step would be a state that the training has never had. So the
-state is set aside at each moment after which no step may follow; see `Protected.keep_result`:
+state is set aside at each moment after which no step may follow; see `KeptResult.keep`:
 
 * a loop over `job.epochs` ends, or a framework ends its training
 * the script calls `load_state_dict` of an optimizer or of a trained module, outside of a step
 
 If the script overwrites its parameters in another way after its last commit, the job says that its
-last step is not on disk; see `Protected.end_function`.
+last step is not on disk; see `KeptResult.end_function`.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class Result:
 
         A hook of the model itself would also get into its copies, and into pickles of it.
         """
-        if self._protected.checkpoint_directory is None:
+        if self._protected.context.checkpoint_directory is None:
             return
 
         def load_state_dict(original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
@@ -75,7 +75,7 @@ class Result:
         place = hash(
             tuple((id(its.f_code), line) for its, line in traceback.walk_stack(sys._getframe()))
         )
-        if self._loads.setdefault(place, step) == step and not self._protected.has_result:
+        if self._loads.setdefault(place, step) == step and not self._protected.result.is_kept:
             self._keep(is_sure=True)
 
     def _may_be_over(self) -> bool:
@@ -105,23 +105,23 @@ class Result:
     def _keep(self, *, is_sure: bool) -> None:
         steps = self._steps
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_in_once
-        self._protected.keep_result(is_committed=not is_open, is_sure=is_sure)
+        self._protected.result.keep(is_committed=not is_open, is_sure=is_sure)
 
     def begin_return(self) -> None:
         """Let the next commit take the result, because the train function has returned."""
-        self._protected.is_returning = True
-        if self._protected.has_overwritten_result():
+        self._protected.result.is_returning = True
+        if self._protected.result.is_overwritten():
             # The restored state lacks these weights, so the code after the loop must run again.
             self._context.has_result = True
         elif self._loop_ended_at != self._steps.step:  # the script has put its weights back
-            self._protected.forget_result()
+            self._protected.result.forget()
 
     def undo_sections(self) -> None:
         """Return to the result if a section after the last step has committed other weights.
         Collective."""
         if self._section_ended_at != self._steps.step:
             return
-        has_result = [[int(self._protected.has_result)]]
+        has_result = [[int(self._protected.result.is_kept)]]
         if [1] in (gather_words(has_result[0], None) if self._has_peers else has_result):
             with self._steps.sections.begin("the result") as section:
                 section.end()

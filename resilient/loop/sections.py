@@ -212,7 +212,7 @@ class Section(AbstractContextManager["Section"]):
         self._context, self._votes = context, votes
         self._outside = context.page.read()
         if may_write and self._outside.activity is not Activity.SECTION:
-            context.protected.begin_section()
+            context.protected.sections.begin()
         self._is_open = True
         context.page.enter_section(name, int(1e9 * timeout_s) if timeout_s is not None else 0)
         self._generators = context.random_state.read()
@@ -237,10 +237,10 @@ class Section(AbstractContextManager["Section"]):
             if not keeps_random:
                 self.rewind_random()
             if is_outermost:
-                protected.prepare_section()
+                protected.sections.prepare()
             is_complete = self._votes.wait_for_all(place)
             if is_outermost:
-                protected.end_section(is_complete=is_complete)
+                protected.sections.end(is_complete=is_complete)
         return is_complete
 
     def rewind_random(self) -> None:

@@ -213,7 +213,7 @@ class Steps:
             return False
         if self.rounds is not None:
             return self.rounds.is_over
-        return self._protected.stepped if self.optimizers else bool(self.pending)
+        return self._protected.live.stepped if self.optimizers else bool(self.pending)
 
     @property
     def has_trained(self) -> bool:
@@ -260,7 +260,7 @@ class Steps:
         evaluation, and is interrupted after the commit.
         """
         is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
-        if not is_uncommitted or self._protected.has_memory_checkpoints:
+        if not is_uncommitted or self._protected.memory.is_on:
             self.check()
 
     def reached(self, point: str) -> None:
@@ -291,7 +291,7 @@ class Steps:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
-        self.votes.in_each_step |= self._protected.needs_votes
+        self.votes.in_each_step |= self._protected.live.needs_votes
         if (self.votes.in_each_step or self._context.exact) and self.rounds is None:
             self._watch_scalers()
         if not self.gradients.are_watched and self._generation_context.world_size > 1:
@@ -315,7 +315,7 @@ class Steps:
 
         def check(*_: Any) -> None:
             # After an optimizer step, the rank would have no state. It goes on to the commit.
-            if not torch.compiler.is_compiling() and not self._protected.stepped:
+            if not torch.compiler.is_compiling() and not self._protected.live.stepped:
                 self.check()
 
         self._hooks.append(register_module_forward_pre_hook(check))
@@ -479,7 +479,7 @@ class Steps:
     def _notice_local_step(self) -> None:
         """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
         if self.gradients.are_local and self._num_local_steps < 2:
-            self._protected.must_compare = True
+            self._protected.replicas.must_compare = True
 
     def _count_uncommitted(self) -> None:
         self._num_uncommitted += 1
@@ -533,9 +533,9 @@ class Steps:
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
-        if self.step < 2 and not self._protected.has_gradients():
+        if self.step < 2 and not self._protected.live.has_gradients():
             self.with_untrained_batch.add(self.step)
-        if ends_epoch and self._may_name_gradients and self._protected.has_gradients():
+        if ends_epoch and self._may_name_gradients and self._protected.live.has_gradients():
             self._may_name_gradients = False
             say(
                 "an epoch ends with gradients that no optimizer has used. If the next step needs "
@@ -567,8 +567,8 @@ class Steps:
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
-        self._protected.compare_tensors(has_ddp=self.gradients.has_ddp)
-        self._protected.compare_ranks()
+        self._protected.replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
+        self._protected.replicas.compare_ranks()
 
     def _close_step(self) -> None:
         """End the work on the batch."""
@@ -583,7 +583,7 @@ class Steps:
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1
         is_held = self.phase is StepPhase.HELD
-        if (step == 1 or self._protected.must_compare) and not is_held:
+        if (step == 1 or self._protected.replicas.must_compare) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self.votes.before_optimizer()
             self._protected.rank_state.keep(step, is_complete=True)

@@ -32,7 +32,7 @@ _RECORDS = "records of ranks"  # the only key in the tree of the last message
 def _pair(store: dist.Store, donor: int, rank: int, state: Protected) -> Link:
     """Return the link of a donor, which is rank 0, and its receiver."""
     prefixed = dist.PrefixStore(f"resilient/donor{donor}", store)
-    return Link(dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT), progress=state.progress)
+    return Link(dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT), progress=state.context.progress)
 
 
 def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protected) -> None:
@@ -43,7 +43,7 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
         resume_point: the resume point of the generation.
     """
     pair = _pair(store, donor, 0, state)
-    parts = state.newest_parts(resume_point.step, resume_point.sharding_id)
+    parts = state.sources.newest_parts(resume_point.step, resume_point.sharding_id)
     records = StateSnapshot(
         resume_point.step, {_RECORDS: state.rank_state.offer(resume_point.step)}
     )
@@ -63,7 +63,7 @@ def take(store: dist.Store, donor: int, state: Protected, check: Callable[[], No
     check()
     pair = _pair(store, donor, 1, state)
     while list((part := copy_parts({}, _ROUTES, pair)[0]).tree) != [_RECORDS]:
-        state.borrowed.append(part)
+        state.sources.borrowed.append(part)
     state.rank_state.borrowed.extend((part.step, data) for data in part.tree[_RECORDS])
     pair.host.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

@@ -57,7 +57,9 @@ def start_again(
     generators = None if preamble.is_stale(order) else context.first_random_state
     meta: list[Any] = [wire.encode(order), page_fd, context.step, generators]
     try:
-        parts = context.protected.parts()  # also those of older steps, which may still be needed
+        parts = (
+            context.protected.sources.parts()
+        )  # also those of older steps, which may still be needed
         meta.append([[part.step, part.tree] for part in parts])
         meta.append(context.protected.rank_state.borrowed)
         tensors = [{key: its.detach().cpu() for key, its in p.flatten().items()} for p in parts]
@@ -111,7 +113,7 @@ def continue_order(path: str, context: ProcessContext) -> tuple[wire.Start, Page
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
     context.protected.rank_state.borrowed.extend(map(tuple, records))
-    context.protected.borrowed = [
+    context.protected.sources.borrowed = [
         StateSnapshot.unflatten(step, tree, its)
         for (step, tree), its in zip(parts, tensors, strict=True)
     ]

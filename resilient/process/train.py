@@ -68,12 +68,13 @@ from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
+from resilient.state.keeping.disk import disk_module
 from resilient.state.objects import fills
 from resilient.state.objects.marks import ATOMS
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.checkpoint_reader import step_to_resume
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.protect import Protected, disk_module
+from resilient.state.protect import Protected
 from resilient.state.small.rank_state import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
@@ -631,7 +632,7 @@ class _Worker:
         client.open()
         client.page.act(Activity.WAITING)
         if (checkpoints := context.checkpoints) is not None:
-            context.protected.checkpoint_directory = checkpoints.directory
+            context.protected.context.checkpoint_directory = checkpoints.directory
             disk_module()  # this import is slow, and must not delay a stop or a recovery
             with suppress(CheckpointError):  # see `starts.check_beginning`
                 self._find_checkpoint()
@@ -727,7 +728,7 @@ class _Worker:
 
     def _include_sections(self, step: int, num_sections: int) -> None:
         """End the section in whose vote this rank was interrupted, if another rank has ended it."""
-        if self._context.protected.include_sections(step, num_sections):
+        if self._context.protected.sections.include(step, num_sections):
             self._context.interrupted_section_step = -1
 
     def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
@@ -907,7 +908,7 @@ class _Worker:
         This reads the state, so it can meet an error of the device.
         """
         try:
-            self._context.protected.distrust(nccl.unconfirmed)
+            self._context.protected.live.distrust(nccl.unconfirmed)
             nccl.unconfirmed.clear()
             return self._context.protected.state_copies()
         except RuntimeError as error:
@@ -943,7 +944,7 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        device, has_mesh = self._context.device, bool(self._context.protected.placement.tables)
+        device, has_mesh = self._context.device, bool(self._context.protected.live.placement.tables)
         free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
         self._client.leave()
 
@@ -997,7 +998,7 @@ class _Worker:
     def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
-            self._context.protected.wait_for_writer(WRITER_WAIT_S)
+            self._context.protected.context.wait_for_writer(WRITER_WAIT_S)
             answer = ev.Persisted(wire.SELF, self._find_checkpoint(order.damaged_steps))
         except Exception as error:
             answer = ev.Persisted(wire.SELF, None, f"{type(error).__name__}: {error}")
@@ -1054,7 +1055,7 @@ class _Worker:
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
             )
-            self._context.protected.persist_last(order, request, client.has_order)
+            self._context.protected.disk.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"

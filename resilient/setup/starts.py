@@ -13,8 +13,8 @@ from contextlib import suppress
 from resilient.errors import CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import CheckpointOptions
+from resilient.state.keeping.disk import disk_module
 from resilient.state.places.checkpoint_files import step_dir, steps_in
-from resilient.state.protect import disk_module
 from resilient.stderr import say
 
 MAX_LISTED = 10

@@ -1,5 +1,6 @@
 """The training state: how it is kept, copied, moved and written. Begin to read at protect.py.
 
+    keeping/   the committed step of this process, and everything that happens to it
     objects/   reads and writes modules, optimizers and other objects
     small/     the generators and the other values that each rank keeps for itself
     moving/    the restore, with the transfer between ranks and the resharding

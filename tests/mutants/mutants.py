@@ -48,19 +48,19 @@ STREAMS = "tests/components/worker/test_streams.py::"
 MUTANTS = {
     # ------------------------------------------------------------ the state
     "the optimizer does not wait for the copy": Mutant(
-        "resilient/state/protect.py",
-        old='is about to change."""\n        self.wait_for_copies()',
-        new='is about to change."""',
+        "resilient/state/keeping/live.py",
+        old="context.wait_for_copies()",
+        new="pass",
         killer=PROTECT + "test_the_optimizer_waits_for_the_copy_of_the_last_step",
     ),
     "a step does not mark the state as changed": Mutant(
-        "resilient/state/protect.py",
-        old="live.is_dirty = True\n\n    def _after_step",
-        new="pass\n\n    def _after_step",
+        "resilient/state/keeping/live.py",
+        old="committed.is_dirty = True\n\n    def count_step",
+        new="pass\n\n    def count_step",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
-        "resilient/state/protect.py",
+        "resilient/state/keeping/memory.py",
         old="checkpoints.erase_after(step)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
@@ -148,7 +148,7 @@ MUTANTS = {
     ),
     "the ranks of a mesh do not vote before the optimizer": Mutant(
         "resilient/loop/steps.py",
-        old="self.votes.in_each_step |= self._protected.needs_votes",
+        old="self.votes.in_each_step |= self._protected.live.needs_votes",
         new="pass",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),
@@ -160,7 +160,7 @@ MUTANTS = {
     ),
     "the code before the batches changes the modules twice": Mutant(
         "resilient/loop/epochs.py",
-        old="self._protected.rewind_modules()",
+        old="self._protected.replay.rewind_modules()",
         new="pass",
         killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
     ),

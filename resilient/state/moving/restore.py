@@ -57,9 +57,9 @@ class RankOptions(NamedTuple):
 
     Attributes:
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
-        verify_every: see `Protected`.
+        verify_every: see `RankContext`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
-        local_group: see `Protected`.
+        local_group: see `RankContext`.
         old_group: the `local_group` in which this process has made its own part.
     """
 

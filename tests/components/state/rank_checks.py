@@ -18,6 +18,7 @@ from torch import nn
 from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
+from resilient.state.keeping.resumption import Resumption
 from resilient.state.moving import reshard_plan as core_reshard
 from resilient.state.moving import transfer
 from resilient.state.moving.restore import Restoration
@@ -234,7 +235,7 @@ def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
     _step(objects, protected, 3, world_size, commit=rank == 0)
     state = torch.get_rng_state()
     notes: list = []
-    protected._note = notes.append
+    protected.context.note = notes.append
     if rank == 0:
         assert protected.state_copies()[0] == StateCopy(3, "live")
     torch.manual_seed(1)
@@ -255,7 +256,7 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
         torch.manual_seed(5 + rank)
         if rank == victim:
             place = {"rank": rank, "world_size": 2, "group": dist.group.WORLD}
-            severed = patch.object(Protected, "_find_owners", side_effect=RuntimeError("severed"))
+            severed = patch.object(Resumption, "_find_owners", side_effect=RuntimeError("severed"))
             with severed, pytest.raises(RuntimeError, match="severed"):
                 protected.protect(objects, resume_point=beginning, **place)
             assert protected.state_copies() == ()
@@ -320,7 +321,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     if rank == 0:
         # The other rank will take part in nothing after the transfer.
-        protected._settle = Restoration.restore_rank = lambda *arguments: None
+        Resumption.settle = Restoration.restore_rank = lambda *arguments: None
         _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)
         return
     model = Net()
@@ -359,7 +360,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
         model.weight.grad = torch.ones(512, 512)
         optimizer.step()
         protected.commit(step)
-    expected = [_bits(its.clone()) for its in protected.live_tensors().values()]
+    expected = [_bits(its.clone()) for its in protected.live.tensors().values()]
     protected.state_copies()
     if rank == 2:
         protected, model = Protected(), nn.Linear(512, 512, bias=False)
@@ -367,11 +368,11 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     transfer.carry_out = lambda *args: moved.append(carry_out(*args))
     with Passes(model.weight.nbytes) as passes:
         enter(protected, model, ResumePoint.in_memory(5, (0, 1)))
-        protected.expect_repetition(is_unknown=False)
-        protected.watch_writes()
-        protected.rewind_modules()
-        protected.begin_batches()
-    assert [_bits(its) for its in protected.live_tensors().values()] == expected
+        protected.replay.expect_repetition(is_unknown=False)
+        protected.replay.watch_writes()
+        protected.replay.rewind_modules()
+        protected.replay.begin_batches()
+    assert [_bits(its) for its in protected.live.tensors().values()] == expected
     ((sent, received, copied),) = (its[:3] for its in moved)
     wanted = (0, 3, 0) if rank == 2 else (1.5, 0, 0)
     shares = [its / model.weight.nbytes for its in (sent, received, copied)]
@@ -410,7 +411,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
     mine = protected.rank_state.by_step[2]
-    protected.persist(2, str(target))
+    protected.disk.persist(2, str(target))
     wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()
     everyones: list[Any] = [None] * world_size
@@ -445,7 +446,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
             if len(calls) == 2:
                 raise Gone
 
-        protected.progress = progress  # type: ignore[method-assign]
+        protected.context.progress = progress  # type: ignore[method-assign]
         try:
             protected.protect(
                 objects,
@@ -482,8 +483,8 @@ def a_borrowed_state_outlives_a_transfer(rank: int, world_size: int, directory: 
     """Rank 0 has continued in a new program, and has the only copy when the transfer fails."""
     protected = Protected()
     _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    parts, protected = protected.parts(), Protected()
-    protected.borrowed = [] if rank else parts
+    parts, protected = protected.sources.parts(), Protected()
+    protected.sources.borrowed = [] if rank else parts
     severed = patch.object(transfer, "carry_out", side_effect=RuntimeError("severed"))
     with severed, pytest.raises(RuntimeError, match="severed"):
         _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)

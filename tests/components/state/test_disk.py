@@ -528,7 +528,7 @@ def train(protected, objects, first, last, directory=None, every=0):
         objects["scheduler"].step()
         protected.commit(step)
         if every and step % every == 0:
-            protected.persist(step, str(directory))
+            protected.disk.persist(step, str(directory))
     return objects
 
 
@@ -584,8 +584,8 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         protected.protect(
             objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
         )
-        protected._rank = protected.rank_state._rank = rank
-        protected.placement = Placement(mesh=(1, 3, 1))
+        protected.context.rank = protected.rank_state._rank = rank
+        protected.live.placement = Placement(mesh=(1, 3, 1))
         protected.rank_state._layout = 1, 3, 1
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)
@@ -594,9 +594,9 @@ def test_persist_when_asked(tmp_path, monkeypatch):
     for protected in ranks[:2]:
         assert protected.state_copies()[0] == StateCopy(3, "live")
     notes = []
-    ranks[1]._note = notes.append
+    ranks[1].context.note = notes.append
     ranks[2].release()
-    ranks[1].persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
+    ranks[1].disk.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
     assert checkpoint_reader.newest_complete(tmp_path) == 3
     records = [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(3)]
     for rank, record in enumerate(records):
@@ -608,7 +608,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         assert (torch.initial_seed() == 50 + rank) == (rank < 2)
     assert len(notes) == 1 and "are seeded" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
-        ranks[1].persist_last(Persist(SELF, 9), DiskRequest(str(tmp_path)))
+        ranks[1].disk.persist_last(Persist(SELF, 9), DiskRequest(str(tmp_path)))
 
 
 def test_a_rank_that_never_comes(tmp_path):

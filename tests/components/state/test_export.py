@@ -50,7 +50,7 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
         net(torch.arange(7)).square().mean().backward()
         optimizer.step()
         state.commit(step)
-        state.persist(step, str(directory))
+        state.disk.persist(step, str(directory))
     return directory, net
 
 
@@ -86,7 +86,7 @@ def test_a_module_is_found_by_the_name_of_its_plain_object(tmp_path) -> None:
     state = Protected(checkpoint_directory=directory)
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
     state.commit(1)
-    state.persist(1, directory)
+    state.disk.persist(1, directory)
     for options, module in ((), net), (("--object=ema",), ema.module):
         assert export(directory, out, *options) == 0
         assert_same(torch.load(out, weights_only=True), module.state_dict())
@@ -120,7 +120,7 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
     plain.mean, scale.grad = values + 1, torch.ones(2)
     objects["optimizer"].step()
     state.commit(1)
-    state.persist(1, directory)
+    state.disk.persist(1, directory)
     for name, expected in {
         "ema": objects["ema"].state_dict(),
         "stats": {"mean": values, "counts": torch.ones(2).double(), "best": 0.5},
@@ -151,7 +151,7 @@ def test_an_alias_has_the_tensor_of_its_module(tmp_path, size) -> None:
     state.protect(objects, resume_point=start, rank=0, world_size=1)
     stats.best = {**net.state_dict(), "mask": net.mask, "own": torch.randn(size)}
     state.commit(1)
-    state.persist(1, directory)
+    state.disk.persist(1, directory)
     assert export(directory, out, "--object=stats") == 0
     assert_same(torch.load(out, weights_only=True)["best"], stats.best)
 

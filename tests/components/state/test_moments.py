@@ -14,8 +14,9 @@ from torch import nn
 
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory import NodeMemory
+from resilient.state.keeping.live import FIRST_STEPS
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
-from resilient.state.protect import FIRST_STEPS, Protected
+from resilient.state.protect import Protected
 from tests.support.forms import slow
 
 LATE = FIRST_STEPS + 3
@@ -130,7 +131,7 @@ class Script:
     def commit(self) -> None:
         self.step += 1
         self.protected.commit(self.step)
-        self.protected.checkpoint_in_memory()
+        self.protected.memory.checkpoint()
 
     def state(self):
         return copy.deepcopy({**self.model.state_dict(), "o": self.optimizer.state_dict()})
@@ -182,7 +183,7 @@ def test_what_is_held_is_what_was_committed(name, num_before):
             again = Script(protected, name, ResumePoint.in_memory(num_before, (0,)))
             same(again.state(), committed[num_before], moment)
             same(again.train(3).state(), expected, moment)
-            protected.wait_for_writer()
+            protected.context.wait_for_writer()
         memory.close()
 
 
@@ -191,7 +192,7 @@ def test_a_new_process_knows_that_the_script_writes_early():
     Script(old, "clamp").train(LATE)
     old.state_copies()
     resume_point = ResumePoint.in_memory(LATE, (0,))
-    new.borrowed = old.parts()
+    new.sources.borrowed = old.sources.parts()
     next(its for its in Script(new, "clamp", resume_point).moments() if its == "in forward")
     assert new.state_copies() == ()
 

@@ -114,14 +114,14 @@ class Run:
     def train(self, num_steps=1):
         for _ in range(num_steps):
             self.half_step()
-            assert self.protected.stepped
+            assert self.protected.live.stepped
             self.commit()
         return self
 
     def commit(self):
         self.step += 1
         self.protected.commit(self.step)
-        self.protected.checkpoint_in_memory()
+        self.protected.memory.checkpoint()
 
 
 def with_memory():
@@ -263,8 +263,8 @@ def test_taken_over_by_a_new_process(is_in_step):
     if is_in_step:
         run.backward()
     old.state_copies()
-    (part,) = old.parts()
-    new.borrowed = [replace(copy.deepcopy(part), tree=decode(encode(part.tree)))]
+    (part,) = old.sources.parts()
+    new.sources.borrowed = [replace(copy.deepcopy(part), tree=decode(encode(part.tree)))]
     assert new.state_copies() == (StateCopy(1, "copy"),)
     again = Run(new, build, ResumePoint.in_memory(1, (0,))).train(3)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
@@ -326,7 +326,7 @@ def trained_with(memory, num_steps):
     run = Run(protected, BUILDS["AdamW"])
     for _ in range(num_steps):
         run.train()
-        protected.wait_for_writer()
+        protected.context.wait_for_writer()
     return run
 
 
@@ -348,7 +348,7 @@ def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
     assert not may_copy.is_set(), "the copy runs beside the forward and the backward pass"
     run.half_step()
     may_copy.set()
-    run.protected.wait_for_writer()
+    run.protected.context.wait_for_writer()
     assert run.protected.state_copies() == (StateCopy(5, "memory"),)
     again = Run(run.protected, BUILDS["AdamW"], ResumePoint.in_memory(5, (0,)))
     assert_same(state_of(again.objects), expected)
@@ -381,15 +381,15 @@ def test_what_is_held_when():
     protected = Protected()
     assert protected.state_copies() == ()
     run = Run(protected, BUILDS["SGD-momentum"])
-    assert protected.has_step(0) and not protected.stepped
+    assert protected.live.has_step(0) and not protected.live.stepped
     run.half_step()
-    assert not protected.has_step(0) and not protected.has_step(1)
+    assert not protected.live.has_step(0) and not protected.live.has_step(1)
     run.commit()
-    assert protected.has_step(1) and not protected.has_step(0)
+    assert protected.live.has_step(1) and not protected.live.has_step(0)
     run.train(2)
     with torch.no_grad():
         run.model.hidden.bias += 1
-    assert not protected.has_step(3), "written to without a step"
+    assert not protected.live.has_step(3), "written to without a step"
     assert protected.state_copies() == ()
 
 
@@ -408,12 +408,12 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
     run = Run(Protected(), large)
     with Passes(run.model.weight.nbytes) as passes:
         for _ in range(5):
-            run.protected.watch_writes()
-            run.protected.begin_batches()
+            run.protected.replay.watch_writes()
+            run.protected.replay.begin_batches()
             step_large(run)
-            run.protected.begin_section()
-            run.protected.prepare_section()
-            run.protected.end_section()
+            run.protected.sections.begin()
+            run.protected.sections.prepare()
+            run.protected.sections.end()
     assert passes.num_allocated == pytest.approx(2, abs=0.1), "only the two moments of AdamW"
 
 
@@ -433,23 +433,23 @@ def test_code_that_runs_again_before_the_batches_changes_no_bit(write, is_known)
     protected = Protected()
     run = Run(protected, large)
     for _ in range(5):
-        protected.watch_writes()
+        protected.replay.watch_writes()
         if is_known and run.step == 2:
             WRITES[write](run)
-        protected.begin_batches()
+        protected.replay.begin_batches()
         step_large(run)
     expected = state_of(run.objects)
     protected.state_copies()
     run = Run(protected, large, ResumePoint.in_memory(5, (0,)), run.model)
-    protected.expect_repetition(is_unknown=False)
-    protected.watch_writes()
+    protected.replay.expect_repetition(is_unknown=False)
+    protected.replay.watch_writes()
     WRITES[write](run)
     if is_known:
-        protected.rewind_modules()
+        protected.replay.rewind_modules()
         assert_same(state_of(run.objects), expected)
     else:
         with pytest.raises(CheckpointMissing, match="did not before the fault"):
-            protected.rewind_modules()
+            protected.replay.rewind_modules()
     assert protected.state_copies() == ((StateCopy(5, "live"),) if is_known else ())
 
 
@@ -459,10 +459,10 @@ def test_an_interrupted_section_leaves_the_state_only_if_it_has_its_bits(write, 
     run = Run(Protected(), large)
     for _ in range(3):
         step_large(run)
-    before = copy.deepcopy(run.protected.live_tensors())
-    run.protected.begin_section()
+    before = copy.deepcopy(run.protected.live.tensors())
+    run.protected.sections.begin()
     WRITES[write](run)
-    for key, tensor in run.protected.live_tensors().items() if puts_back else ():
+    for key, tensor in run.protected.live.tensors().items() if puts_back else ():
         tensor.detach().copy_(before[key])
     assert run.protected.state_copies() == ((StateCopy(3, "live"),) if puts_back else ())
 
@@ -580,16 +580,16 @@ def test_scaler():
     def step(value):
         run.optimizer.zero_grad()
         scaler.scale(run.model(torch.full((2, 4), value)).sum()).backward()
-        assert not protected.stepped, "scaling a loss is no step"
+        assert not protected.live.stepped, "scaling a loss is no step"
         scaler.step(run.optimizer)
         scaler.update()
 
     step(1.0)
-    assert protected.stepped
+    assert protected.live.stepped
     protected.commit(1)
-    assert not protected.stepped
+    assert not protected.live.stepped
     step(float("inf"))  # the optimizer is not called, and yet the step was made
-    assert protected.stepped
+    assert protected.live.stepped
     protected.commit(2)
     step(1.0)
     protected.commit(3)
@@ -657,17 +657,17 @@ def test_parameters_that_only_the_optimizer_knows():
 def test_large_buffers_are_copied_only_when_written():
     protected = Protected()
     run = Run(protected, BUILDS["SGD"]).train(1)
-    mask = protected._snapshot(1).buffers["model.mask"]
+    mask = protected.live.snapshot(1).buffers["model.mask"]
     version = mask._version
     run.train(1)
-    second = protected._snapshot(2).buffers
+    second = protected.live.snapshot(2).buffers
     assert second["model.mask"] is mask and mask._version == version
     assert second["model.norm.running_mean"] is not run.model.norm.running_mean
     assert torch.equal(second["model.norm.running_mean"], run.model.norm.running_mean)
     run.model.mask[0, 0] = 7
     assert mask[0, 0] == 1
     run.train(1)
-    assert protected._snapshot(3).buffers["model.mask"][0, 0] == 7
+    assert protected.live.snapshot(3).buffers["model.mask"][0, 0] == 7
 
 
 class Lazy(nn.Module):
@@ -768,10 +768,10 @@ def test_a_parameter_that_is_replaced_comes_back(is_in_section):
     for step in range(1, 5):
         protected.commit(step)
     if is_in_section:
-        protected.begin_section()
+        protected.sections.begin()
         assign_twice_the_weights(run.model["b"])
-        protected.prepare_section()
-        protected.end_section()
+        protected.sections.prepare()
+        protected.sections.end()
     else:
         assign_twice_the_weights(run.model["b"])
         protected.commit(5)
@@ -976,14 +976,14 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     notes = []
     protected = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
     Run(protected, BUILDS["SGD"]).train(7)
-    protected.persist(7, str(tmp_path))
+    protected.disk.persist(7, str(tmp_path))
     first = torch.rand(3)
     for is_on_disk in (True, False):
         protected.rank_state.by_step.clear()
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
         assert torch.equal(torch.rand(3), first) == is_on_disk
         assert any("seeded" in note for note in notes) != is_on_disk
-        protected.checkpoint_directory = None
+        protected.context.checkpoint_directory = None
 
 
 def test_the_records_of_a_predecessor():
@@ -1116,15 +1116,15 @@ def test_a_second_section_counts_only_if_some_rank_has_ended_it(writes, has_ende
     protected, build = with_memory(), BUILDS["AdamW"]
     run, states = Run(protected, build).train(4), []
     for number in range(2):
-        protected.begin_section()
+        protected.sections.begin()
         if writes:
             run.model.frozen.weight.data.mul_(2)  # as a target network
         run.objects["cursor"].consumed += 1
         states.append(state_of(run.objects))
-        protected.prepare_section()
+        protected.sections.prepare()
         if number == 0:
-            protected.end_section()
-            protected.wait_for_writer()
+            protected.sections.end()
+            protected.context.wait_for_writer()
     (held,) = protected.state_copies()
     assert held == (StateCopy(4, "memory") if writes else StateCopy(4, "live", num_sections=1))
     if writes and has_ended:
@@ -1139,21 +1139,23 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     unbroken = Run(Protected(), build).train(8)
     torch.manual_seed(5)
     old = Run(with_memory(), build).train(4).protected
-    old.wait_for_writer()
-    new = Protected(memory_checkpoints=MemoryCheckpoints(old._memory_checkpoints._memory, 1, print))
-    run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.page)
+    old.context.wait_for_writer()
+    new = Protected(
+        memory_checkpoints=MemoryCheckpoints(old.context.memory_checkpoints._memory, 1, print)
+    )
+    run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.context.page)
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
 
 
 def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):
     """A stop can come while all ranks evaluate after the last step of an epoch."""
     protected = with_memory()
-    protected.checkpoint_directory = str(tmp_path)
+    protected.context.checkpoint_directory = str(tmp_path)
     run = Run(protected, BUILDS["AdamW"]).train(4)
     expected, generator = run.model.hidden.weight.clone(), torch.get_rng_state()
     run.half_step()
     assert protected.state_copies() == (StateCopy(4, "memory"),)
-    protected.persist_last(Persist(SELF, 4), DiskRequest(str(tmp_path)))
+    protected.disk.persist_last(Persist(SELF, 4), DiskRequest(str(tmp_path)))
     new = Protected(checkpoint_directory=str(tmp_path))
     again = Run(new, BUILDS["AdamW"], ResumePoint(ResumeKind.DISK, 4))
     assert torch.equal(again.model.hidden.weight, expected)
@@ -1199,11 +1201,11 @@ def test_rewind_before_the_first_batch():
     protected.state_copies()
     run = Run(protected, BUILDS["SGD"], ResumePoint.in_memory(2, (0,)))
     torch.rand(3)
-    protected.rewind_rng()
+    protected.replay.rewind_rng()
     assert torch.equal(torch.get_rng_state(), state)
     run.train(1)
     state = torch.get_rng_state()
-    protected.rewind_rng()
+    protected.replay.rewind_rng()
     assert torch.equal(torch.get_rng_state(), state), "only before the first step"
 
 
@@ -1218,7 +1220,7 @@ def test_strides_are_those_of_the_parameter():
         run.model(torch.ones(1, 3, 5, 5)).sum().backward()
         run.optimizer.step()
         protected.commit(step)
-    snapshot = protected._snapshot(2)
+    snapshot = protected.live.snapshot(2)
     new = build()
     registry = ProtectedObjects({**new, KnownWrites.NAME: KnownWrites()})
     flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}
@@ -1237,13 +1239,13 @@ def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_s
     run = Run(protected, BUILDS["AdamW"]).train(3)
     last = {f"model.{name}": its.detach().clone() for name, its in run.model.named_parameters()}
     if is_kept:
-        protected.keep_result(is_committed=True)
+        protected.result.keep(is_committed=True)
     for param in run.model.parameters():
         param.data.fill_(7.0)
-    protected.end_function()
+    protected.result.end_function()
     assert protected.state_copies() == ((StateCopy(3, "live"),) if is_kept else ())
     if is_kept:
-        protected.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
+        protected.disk.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
         torch.testing.assert_close(
             checkpoint_reader.load(tmp_path, 3).parameters, last, rtol=0, atol=0
         )

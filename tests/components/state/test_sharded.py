@@ -118,7 +118,7 @@ class CountingAdam(torch.optim.Optimizer):
 def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Tensor]]:
     """disk: where the second one has its state from; "": from memory."""
     entries, resume_point = Entries(rank), BEGINNING
-    entries.state.checkpoint_directory = disk or None
+    entries.state.context.checkpoint_directory = disk or None
     for stop in (3, 6):
         model = sharded_net()
         optimizer = CountingAdam(model.parameters())
@@ -129,15 +129,15 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             optimizer.zero_grad()
             entries.state.commit(step + 1)
         if stop == 3 and disk:
-            entries.state.persist(3, disk)
+            entries.state.disk.persist(3, disk)
             dist.barrier()
             entries, resume_point = Entries(rank), ResumePoint(ResumeKind.DISK, 3)
-            entries.state.checkpoint_directory = disk
+            entries.state.context.checkpoint_directory = disk
         elif stop == 3:
             resume_point = entries.leave()
             assert resume_point.step == 3
     if disk:
-        entries.state.persist(6, disk)
+        entries.state.disk.persist(6, disk)
         dist.barrier()
     plain = net()
     optimizer = CountingAdam(plain.parameters())
@@ -164,13 +164,13 @@ def test_optimizer_state_that_is_a_number_follows_its_parameter(
 
 def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     entries, model = Entries(rank), sharded_net()
-    entries.state.checkpoint_directory = disk
+    entries.state.context.checkpoint_directory = disk
     model.register_buffer("owner", torch.tensor([float(rank)]))
     entries.enter((1, 2, 1), model=model)
     entries.state.commit(1)
     # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
-    entries.state.survey_disk(1, lists=False)
-    entries.state.persist(1, disk)
+    entries.state.disk.survey(1, lists=False)
+    entries.state.disk.persist(1, disk)
     dist.barrier()
 
 
@@ -268,12 +268,12 @@ def end_a_section_alone(rank: int) -> float:
     optimizer.step()
     entries.state.commit(1)
     if rank == 1:
-        entries.state.begin_section()
+        entries.state.sections.begin()
         optimizer.param_groups[0]["lr"] = 0.5
-        entries.state.prepare_section()
-        entries.state.end_section()
-        parts, entries.state = entries.state.parts(), Protected()
-        entries.state.borrowed = parts
+        entries.state.sections.prepare()
+        entries.state.sections.end()
+        parts, entries.state = entries.state.sources.parts(), Protected()
+        entries.state.sources.borrowed = parts
     resume_point, model = entries.leave(), sharded_net()
     optimizer = torch.optim.Adam(model.parameters())
     entries.enter((1, 2, 1), resume_point, model=model, optimizer=optimizer)
@@ -432,7 +432,7 @@ class Tied(nn.Module):
 def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
     """From two stages to one and back, with the gradients that a script has added up."""
     entries, resume_point = Entries(rank), BEGINNING
-    entries.state.checkpoint_directory = disk
+    entries.state.context.checkpoint_directory = disk
     for number, stages in enumerate((2, 1, 2)):
         model = Tied(stages, rank if stages == 2 else 0)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
@@ -443,7 +443,7 @@ def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
             entries.state.commit(step + 1)
         if number < 2:
             resume_point = entries.leave()
-    entries.state.persist(6, disk)
+    entries.state.disk.persist(6, disk)
     dist.barrier()
     return {name: param.detach() for name, param in model.named_parameters()}
 

@@ -123,16 +123,16 @@ def test_a_stop_after_the_batches_and_a_start_from_disk(launch, launcher, tmp_pa
 
 LATE = """
 import os, sys, torch, resilient
-from resilient.state.protect import Protected
+from resilient.state.keeping.disk import DiskSaver
 
 def die_once(*_):
-    Protected.persist_last = persist_last
+    DiskSaver.persist_last = persist_last
     if not os.path.exists(marker := os.path.join(sys.argv[1], "died")):
         open(marker, "w").close()
         os.kill(os.getpid(), 9)
     persist_last(*_)
 
-persist_last, Protected.persist_last = Protected.persist_last, die_once
+persist_last, DiskSaver.persist_last = DiskSaver.persist_last, die_once
 
 @resilient.train
 def main(job):

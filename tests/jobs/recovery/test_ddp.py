@@ -529,7 +529,7 @@ import os, torch, resilient
 
 def miss_the_end_of_the_vote(job):
     def end_section(**options):
-        del job._call.context.protected.end_section
+        del job._call.context.protected.sections.end
         torch.distributed.barrier()  # rank 1 does not come
     return end_section
 
@@ -550,7 +550,7 @@ def main(job):
             with job.section("log"):
                 steps.append(job.step)
                 if (job.generation, job.rank, job.step) == (0, 0, 3):
-                    job._call.context.protected.end_section = miss_the_end_of_the_vote(job)
+                    job._call.context.protected.sections.end = miss_the_end_of_the_vote(job)
     print(f"{steps}\\n", end="", flush=True)
 
 main()

@@ -277,19 +277,19 @@ def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbro
 
 SECTIONS_SCRIPT = """
 import os, signal, sys, torch, resilient
-from resilient.state.protect import Protected
+from resilient.state.keeping.sections import SectionCommit
 from tests.support.waiting import wait_at_gate
 
-def end_late(protected, end=Protected.end_section, **options):
+def end_late(sections, end=SectionCommit.end, **options):
     '''Rank 0 is interrupted in the vote, although the other rank has ended the section.'''
-    if sys.argv[1] == "stop" and os.environ["RANK"] == "0" and protected.has_step(5):
+    if sys.argv[1] == "stop" and os.environ["RANK"] == "0" and sections._live.has_step(5):
         wait_at_gate(lambda: os.path.exists("stopping"))
         raise resilient.Interrupted
-    end(protected, **options)
-    if protected.has_step(5):
+    end(sections, **options)
+    if sections._live.has_step(5):
         open("ended", "w").close()
 
-Protected.end_section = end_late
+SectionCommit.end = end_late
 
 @resilient.train
 def main(job):
@@ -355,7 +355,7 @@ def main(job):
         job.commit()
     with job.section("evaluation"):
         wait_at_gate(lambda: os.path.exists("checkpoints/step-00000005"))
-        job._call.context.protected.wait_for_writer()
+        job._call.context.protected.context.wait_for_writer()
         optimizer.param_groups[0]["lr"] = 0.5
     wait_at_gate(lambda: False)
 

@@ -1,0 +1,16 @@
+"""The classes of which `Protected` consists, with one job each. Begin to read at live.py.
+
+Each of them uses only those above it. Their methods are called from the training thread.
+
+    context.py      knows the rank, its peers and its options
+    live.py         keeps the last committed step, and knows whether it is intact
+    changes.py      keeps what a script has changed since the start that wrote its checkpoint
+    replay.py       undoes the effects of code that runs again after a fault
+    result.py       sets the result of a training aside
+    memory.py       makes the memory checkpoints
+    sections.py     adds the changes of a section to the committed step
+    sources.py      finds the parts of a step that this process can give
+    disk.py         makes the checkpoints on disk
+    replicas.py     finds out whether the ranks have the same state
+    resumption.py   loads the resume point into the objects of a new generation
+"""

@@ -1,0 +1,126 @@
+"""The place of this process among the ranks, and the options under which it keeps its state."""
+
+from __future__ import annotations
+
+import math
+import os
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.page import Page
+from resilient.state.gather import gather_words
+from resilient.state.moving.restore import RankOptions
+from resilient.state.parts import Placement
+from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+
+
+def _no_group() -> None:
+    return None
+
+
+@dataclass(eq=False)
+class RankContext:
+    """What all parts of `Protected` know of their process and its generation.
+
+    Attributes:
+        page, note, memory_checkpoints, checkpoint_directory: see `Protected`.
+        verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
+        needs_first_weights: whether a set-up of any rank has needed the weights that DDP
+            broadcasts. It is None before the first call of `protect`.
+        local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
+        old_group: see `RankOptions`.
+        group: returns the process group of all ranks, or None. It is a weak reference, because the
+            group must not outlive its generation.
+        options: of each rank.
+        places: the node and the shard of each rank.
+        has_replicas: another rank has the shard of this one.
+    """
+
+    page: Page | None
+    note: Callable[[str], None]
+    memory_checkpoints: MemoryCheckpoints | None
+    checkpoint_directory: str | None
+    verify_every: int
+    needs_first_weights: bool | None = None
+    local_group: int | None = None
+    old_group: int | None = None
+    # The current generation.
+    resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
+    rank: int = 0
+    world_size: int = 1
+    group: Callable[[], Any] = _no_group
+    options: Sequence[RankOptions] = ()
+    places: Sequence[tuple[int, int]] = ()
+    has_replicas: bool = False
+
+    def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
+        """Take a place in a new generation."""
+        self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
+        self.group = _no_group if group is None else weakref.ref(group)
+
+    def release(self) -> None:
+        self.group = _no_group
+
+    def own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
+        """Return the options of this process, for the other ranks."""
+        node, checkpoints = int(os.environ.get("GROUP_RANK", "0")), self.memory_checkpoints
+        intervals = 0, 0
+        if checkpoints is not None:
+            intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
+        needs_first_weights |= bool(self.needs_first_weights)
+        groups = self.local_group, self.old_group
+        return RankOptions(node, *intervals, self.verify_every, needs_first_weights, *groups)
+
+    def agree(self, options: Sequence[RankOptions]) -> None:
+        """Take the options of all ranks, whose nodes may have been started with different ones."""
+        self.options = options
+        self.needs_first_weights = any(its.needs_first_weights for its in options)
+        self.verify_every = max(its.verify_every for its in options)
+
+    def divide(self, placement: Placement, shards: Sequence[int]) -> None:
+        """Note the shard of each rank.
+
+        Raises:
+            ConfigError: the job must verify its replicas, but has shards.
+        """
+        if self.verify_every and placement.sharding_id:
+            raise ConfigError(
+                "--verify-every does not support FSDP2, or other state that differs between the "
+                "ranks: remove the option"
+            )
+        self.places = [(its.node, shard) for its, shard in zip(self.options, shards, strict=True)]
+        self.has_replicas = shards.count(placement.shard) > 1
+
+    def peers(self) -> Any:
+        """Return the process group of all ranks, or None if this rank is alone."""
+        return self.group() if self.world_size > 1 else None
+
+    def all_gather(self, words: list[int]) -> list[list[int]]:
+        """Return the numbers of every rank, in the order of the ranks. Collective."""
+        group = self.peers()
+        return [words] if group is None else gather_words(words, group)
+
+    def directory(self) -> str:
+        """Return the checkpoint directory, or raise `CheckpointMissing` if there is none."""
+        if self.checkpoint_directory is None:
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
+        return self.checkpoint_directory
+
+    def wait_for_copies(self) -> None:
+        """Wait for copies that are still being made, because the state is about to change."""
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.wait_for_copies()
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait for the checkpoints that the writer process of this node is writing."""
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.wait_for_writer(timeout_s)
+
+    def progress(self) -> None:
+        """Tell the agent that this rank still makes progress."""
+        if self.page is not None:
+            self.page.progress()

@@ -1,0 +1,239 @@
+"""Has committed steps written to disk: by the writer process if possible, and else by a rank.
+
+places/checkpoint_writer.py writes the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.protocol.activity import Activity
+from resilient.protocol.events import Persist
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.live import LiveState
+from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.sections import SectionCommit
+from resilient.state.keeping.sources import Sources
+from resilient.state.parts import placement_of
+from resilient.state.places.checkpoint_files import DiskRequest, steps_in
+from resilient.state.small.rank_state import record_of
+from resilient.state.snapshot import RANK, StateSnapshot
+
+WRITE_TIMEOUT_S = 1200.0
+"""A rank that writes a checkpoint itself counts as hanging after this time."""
+
+
+class DiskSurvey(NamedTuple):
+    """The conditions for a new checkpoint on disk, gathered from all ranks.
+
+    Attributes:
+        is_busy: an earlier checkpoint is still being written.
+        is_lost: the script has changed the state of the step on some rank.
+        newest_step: of the checkpoints on disk, or 0.
+    """
+
+    is_busy: bool
+    is_lost: bool
+    newest_step: int
+
+
+class DiskSaver:
+    """The share of this rank in the checkpoints on disk."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        live: LiveState,
+        memory: MemorySaver,
+        sections: SectionCommit,
+        sources: Sources,
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._memory = memory
+        self._sections = sections
+        self._sources = sources
+        self._writes = False  # this rank writes its shard of each checkpoint
+        self._publishes = False  # this rank publishes the complete checkpoints
+        self._persisted_step = -1  # the newest step that `persist` has begun to write
+
+    def enter(self, resume_point: ResumePoint) -> None:
+        """Choose the ranks that write checkpoints, and remove files that are no longer valid.
+
+        The first rank of each shard writes it. Call `RankContext.divide` first.
+        """
+        context = self._context
+        shards = [shard for _, shard in context.places]
+        self._writes = context.rank == shards.index(shards[context.rank])
+        self._publishes = context.rank == shards.index(0)
+        self._persisted_step = -1
+        if (directory := context.checkpoint_directory) is None:
+            return
+        if resume_point.kind is ResumeKind.MEMORY:
+            disk_module().forget_records(directory, context.rank, resume_point.step)
+        elif self._publishes:
+            # The files of a checkpoint that is still being written must stay.
+            context.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
+            disk_module().clear_pending(directory)
+
+    def survey(self, step: int, *, lists: bool) -> DiskSurvey:
+        """Find out whether all ranks could begin a checkpoint of this step now. Collective.
+
+        Args:
+            lists: also find the newest step on disk. The ranks then wait for the storage.
+        """
+        on_disk = 0
+        if lists and self._publishes and not self._is_writing():
+            with self._waiting_for_storage(), suppress(CheckpointError):
+                on_disk = next(iter(steps_in(self._context.directory())), 0)
+        words = [self._is_writing(), not self._live.has_step(step), on_disk]
+        is_busy, is_lost, on_disk = map(max, zip(*self._context.all_gather(words), strict=True))
+        return DiskSurvey(bool(is_busy), bool(is_lost), on_disk)
+
+    def _is_writing(self) -> bool:
+        checkpoints = self._context.memory_checkpoints
+        return self._writes and checkpoints is not None and checkpoints.is_writing_to_disk()
+
+    def persist(
+        self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0, waits: bool = False
+    ) -> None:
+        """Begin to write the committed step to disk. All ranks call this between the same steps.
+
+        The first rank of each shard copies its state to the memory of the node, and the writer
+        process writes the copy. If there is no memory for a copy, the rank writes the state itself
+        before it returns. The other ranks only write their small state. If the storage
+        fails, the user gets a note. Ask `survey` first.
+
+        Args:
+            keep, keep_every: see `DiskRequest`.
+            waits: the rank writes the state itself, even if there is memory for a copy.
+        """
+        context, live = self._context, self._live
+        disk, checkpoints = disk_module(), context.memory_checkpoints
+        context.checkpoint_directory = directory
+        request = DiskRequest(
+            directory,
+            context.world_size,
+            live.placement.shard,
+            live.placement.num_shards,
+            attempt=str(live.placement.generation),
+            keep=keep,
+            keep_every=keep_every,
+            num_sections=live.rank_state.num_sections,
+        )
+        live.rank_state.leave_in_background(disk, directory, step)
+        is_again, self._persisted_step = self._persisted_step == step, step
+        if waits:
+            if self._writes:
+                self._write_without_copy(request, step)
+        elif is_again and live.placement.num_shards > 1:
+            self._persist_shard_again(request, step)
+        elif self._writes:
+            if not self._memory.copy(step, request) and live.has_step(step):
+                self._write_without_copy(request, step)
+        elif live.placement.num_shards == 1:
+            self._memory.copy(step)
+        elif checkpoints is not None:
+            live.rank_state.pin(step, checkpoints.steps())
+
+    def _persist_shard_again(self, request: DiskRequest, step: int) -> None:
+        """Write a shard after a section. No recovery uses this copy, which has no sharding id,
+        because other shards of the step may be in memory without the section."""
+        live = self._live
+        checkpoints = self._context.memory_checkpoints
+        if not self._writes or not live.has_step(step):
+            return
+        label = msgspec.structs.replace(live.placement.state_copy(step, "memory"), sharding_id=0)
+        if checkpoints is not None and checkpoints.begin(label, live.part(step), request):
+            self._memory.wait_if_written_early(step)
+        else:
+            self._write_without_copy(request, step)
+
+    def persist_last(
+        self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Write the last checkpoint of the job, or some of its shards, and return when they are on
+        disk.
+
+        Any rank that has a shard can write it. If a rank has not written its small state in
+        time, the checkpoint lacks it.
+
+        Args:
+            request: this method sets its world size and its shard.
+            is_stale: returns True if the missing shards will not come any more.
+
+        Raises:
+            CheckpointMissing: this process does not have the step, or another shard is missing.
+            OSError: the storage has failed.
+        """
+        disk, step = disk_module(), order.step
+        self._context.checkpoint_directory = request.directory
+        self._context.wait_for_writer()
+        self._sections.include(step, order.num_sections)
+        if disk.is_superseded(request.directory, step, order.num_sections):
+            return
+        for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
+            if number and is_stale():
+                raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
+            disk.write(its, snapshot, self._published, is_stale, is_last=True)
+
+    def _last_shards(
+        self, order: Persist, request: DiskRequest
+    ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
+        """Yield the request and the part for each shard that `persist_last` must write.
+
+        Shard 0 comes last, because the publisher waits for all other shards.
+        """
+        step = order.step
+        parts = self._sources.newest_parts(step, order.sharding_id, from_memory=order.from_memory)
+        for shard in sorted(order.shards, reverse=True):
+            if shard not in parts:
+                raise CheckpointMissing(
+                    f"this process does not have shard {shard} of step {step}", step=step
+                )
+            placement, record = placement_of(parts[shard].tree), parts[shard].tree[RANK][0]
+            rank, num_sections = record_of(record).rank, record_of(record).num_sections
+            disk_module().write_record(request.directory, step, rank, record, num_sections)
+            its = request._replace(shard=shard, num_sections=num_sections)
+            its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
+            yield its, parts[shard]
+
+    def _write_without_copy(self, request: DiskRequest, step: int) -> None:
+        """Write a checkpoint from the live state, while the training waits."""
+        with self._waiting_for_storage():
+            snapshot = self._live.part(step)
+            problem = disk_module().try_write(request, snapshot, self._published, self._is_aborted)
+        if problem:
+            self._context.note(problem)
+
+    def _is_aborted(self) -> bool:
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_aborted()
+
+    @contextmanager
+    def _waiting_for_storage(self) -> Iterator[None]:
+        """Keep the job from counting as hanging."""
+        context = self._context
+        if context.page is not None:
+            context.page.enter_section("checkpoint", int(1e9 * WRITE_TIMEOUT_S))
+        yield
+        if context.page is not None:
+            context.page.leave_section(Activity.TRAINING)
+
+    def _published(self, step: int) -> None:
+        if self._context.page is not None:
+            self._context.page.set_persisted(step)
+
+
+def disk_module() -> Any:
+    """Import `checkpoint_writer`. Only jobs with a checkpoint directory need it, and it imports
+    `torch.distributed.checkpoint`, which takes a while."""
+    from resilient.state.places import checkpoint_writer
+
+    return checkpoint_writer

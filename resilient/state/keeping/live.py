@@ -1,0 +1,351 @@
+"""Keeps the last committed step of the objects with which the script trains.
+
+The tensor state (parameters and optimizer state) is kept by reference; see committed.py. Its only
+copy is the memory checkpoint, except with `keeps_copy`. The metadata, such as buffers, schedulers
+and the position in the data, is copied at each commit. The small state that may differ between the
+ranks is kept for each rank; see rank_state.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from contextlib import nullcontext, suppress
+from functools import partial
+from operator import is_
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient.protocol.model import ResumeKind
+from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
+from resilient.state.encoding import Node
+from resilient.state.fingerprint import checksum
+from resilient.state.keeping.context import RankContext
+from resilient.state.moving import shard_checks
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.parts import Placement, as_part
+from resilient.state.small.rank_state import RankState, is_comparison_due
+from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.torch_private.interception import plain_storage
+from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
+
+FIRST_STEPS = 2
+"""For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
+modules create their tensors in these steps."""
+
+
+class LiveState:
+    """The protected objects, and their state at the last commit.
+
+    Attributes:
+        committed: the last committed step, which is kept between two generations, or None.
+        placement: the placement of the state with which this process has trained last.
+        rank_state: the small state of this rank.
+        registry: the objects of the current generation. It is None between two generations.
+        num_commits: in the current generation.
+    """
+
+    def __init__(self, context: RankContext, rank_state: RankState) -> None:
+        self._context = context
+        self.committed: CommittedState | None = None
+        self.placement = Placement()
+        self.rank_state = rank_state
+        self.known_writes = KnownWrites()
+        self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
+        self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
+        # The current generation.
+        self.registry: ProtectedObjects | None = None
+        self.num_commits = 0
+        self._num_stepped = 0  # optimizer steps since the last commit
+        self._scalers_seen: list[Any] = []
+        self._states: Tensors = {}  # of all optimizers
+        self._state_sources: list[Tensors] = []  # of each optimizer
+
+    def adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
+        """Begin to keep the objects, which now have the state of the resume point."""
+        self.registry, self.placement, self.num_commits = registry, placement, 0
+        self._context.old_group = self._context.local_group
+        self._keep_names()
+        registry.begin_scales()
+        if registry.parameters and not registry.hooked:
+            self.known_writes.learn(early=PARAMETERS)  # no hook shows the steps
+        self._record(step, self.rank_state.read_restored())
+
+    def release(self) -> None:
+        """Forget the objects, but keep the committed step."""
+        self.registry, self._states, self._state_sources = None, {}, []
+
+    # ------------------------------------------------------------ the committed step
+
+    @property
+    def keeps_copy(self) -> bool:
+        """Whether each commit copies the tensor state to host memory, because the script changes it
+        all through a step. The optimizer state may then differ between the groups, and that of any
+        group can serve a new rank; see loop/diloco.py."""
+        return self._context.local_group is not None
+
+    @property
+    def needs_votes(self) -> bool:
+        """Whether the ranks have different parts of a mesh, which are of use only at the same step.
+        They must not begin their optimizer steps before all of them can.
+
+        Ranks with whole tensors may make local steps, which must not wait for each other.
+        """
+        return bool(self.placement.tables) and self.placement.num_shards > 1
+
+    def has_step(self, step: int) -> bool:
+        """Return whether this process has the state of a step."""
+        return (
+            self.committed is not None
+            and self.committed.step == step
+            and self.committed.is_intact()
+        )
+
+    def snapshot(self, step: int) -> StateSnapshot:
+        """Return the state of a step by reference.
+
+        Raises:
+            CheckpointMissing: this process does not have it.
+        """
+        if self.committed is None or not self.has_step(step):
+            raise CheckpointMissing(
+                f"rank {self._context.rank} does not have the state of step {step}", step=step
+            )
+        return self.committed.snapshot
+
+    def part(self, step: int) -> StateSnapshot:
+        """Return the state with which this process has trained, as a part; see `snapshot`."""
+        return as_part(self.snapshot(step), self.placement, self._names)
+
+    def tensors(self) -> Tensors:
+        """Return the parameters and the optimizer state with which the script trains."""
+        return {} if self.committed is None else self.committed.tensors()
+
+    def keeps(self, tensors: Sequence[Tensor]) -> list[bool]:
+        """Return for each tensor whether it shares its storage with the committed tensor state."""
+        state = self.committed.tensors().values() if self.committed else ()
+        kept = {plain_storage(local_tensor(tensor)) for tensor in state}
+        return [plain_storage(local_tensor(tensor)) in kept for tensor in tensors]
+
+    def committed_parameters(self) -> dict[Tensor, Tensor]:
+        """Return for each parameter its values at the last commit. This needs `keeps_copy`."""
+        assert self.registry is not None and self.committed is not None
+        copies = self.committed.snapshot.parameters
+        return {param: copies[key] for key, param in self.registry.parameters.items()}
+
+    def is_untouched(self) -> bool:
+        """Return whether the parameters and the optimizer state still have the restored values."""
+        committed = self.committed
+        if self.keeps_copy:
+            return not self._differs_from_copy()
+        if committed is None or not committed.has_checksums:
+            return committed is None or committed.is_intact()
+        has_changed = committed.look()
+        committed.take_checksums(PARAMETERS)
+        return not has_changed
+
+    def _differs_from_copy(self) -> bool:
+        pairs = self.committed_parameters().items() if self.keeps_copy else ()
+        return any(checksum(param) != checksum(copy) for param, copy in pairs)
+
+    def distrust(self, storages: Set[StorageWeakRef]) -> None:
+        """Give up the state if it has one of these storages, which an aborted collective may have
+        written."""
+        if self.committed is not None and storages:
+            tensors = map(local_of, self.committed.tensors().values())
+            self.committed.is_dirty |= any(
+                StorageWeakRef(t.untyped_storage()) in storages for t in tensors
+            )
+
+    # ------------------------------------------------------------ the step in progress
+
+    @property
+    def stepped(self) -> bool:
+        """Whether an optimizer has stepped since the last commit, or a gradient scaler has skipped
+        its step. With `keeps_copy`, this does not matter, and is always False."""
+        return not self.keeps_copy and (self._num_stepped > 0 or self._scalers_moved())
+
+    def has_gradients(self) -> bool:
+        """Return whether a parameter of an optimizer has a gradient."""
+        optimizers = self.registry.optimizers if self.registry is not None else ()
+        return any(param.grad is not None for entry in optimizers for param in entry.params)
+
+    def begin_change(self) -> None:
+        """Note that the tensor state is about to change."""
+        context = self._context
+        context.wait_for_copies()
+        committed = self.committed
+        if committed is None or committed.is_dirty or self.keeps_copy:
+            return
+        if self.known_writes.early:
+            committed.drop_checksums()
+        elif committed.look() and not committed.has_marks:
+            self.known_writes.learn(early=PARAMETERS)
+            if context.rank == 0:  # the other ranks run the same script
+                context.note(
+                    "parameters are changed before optimizer.step(), so a fault after this change "
+                    "repeats the steps since the newest memory checkpoint"
+                )
+        committed.is_dirty = True
+
+    def count_step(self, *_: Any) -> None:
+        """Note that an optimizer has stepped. This is its hook."""
+        self._num_stepped += 1
+
+    def _scalers_moved(self) -> bool:
+        """Return whether a gradient scaler was updated since the last commit."""
+        registry = self.registry
+        if registry is None or not registry.scalers:
+            return False
+        marks = _scaler_marks(registry)
+        return any(
+            now != seen and (seen is not None or now[1] > 0)
+            for now, seen in zip(marks, self._scalers_seen, strict=True)
+        )
+
+    def accept_scalers(self) -> None:
+        """Let the changes of the gradient scalers so far not count as a step."""
+        assert self.registry is not None
+        self._scalers_seen = _scaler_marks(self.registry)
+
+    # ------------------------------------------------------------ reading the objects
+
+    def commit(self, step: int, *, is_wary: bool, is_last: bool) -> StateSnapshot:
+        """Record the current state as that of `step` committed steps, and return it.
+
+        Args:
+            is_wary: see `Protected.commit`.
+            is_last: the train function has returned.
+        """
+        assert self.registry is not None
+        if self.num_commits < FIRST_STEPS or self.registry.is_outdated():
+            # A script may merge its adapters after the training, or assign its best weights.
+            with suppress(ConfigError) if is_last else nullcontext():
+                self._look_again()
+        self.num_commits += 1
+        return self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
+
+    def follow_modules(self) -> None:
+        """Find the parts of the modules that the script has replaced since the last commit."""
+        if self.registry is not None and self.registry.has_new_parts():
+            with suppress(ConfigError):  # the next commit refuses this, if the training goes on
+                self._look_again()
+
+    def _look_again(self) -> None:
+        """Also protect the parts and the parameter groups that were created after `protect()`.
+
+        Raises:
+            ConfigError: the script has made a change that a restore could not repeat.
+        """
+        assert self.registry is not None
+        old = self.registry
+        fresh = ProtectedObjects(
+            old.objects, sharded=old.is_sharded, of_some=old.of_some, before=old
+        )
+        fresh.check_same_parameters(old)
+        if (
+            old.is_outdated()
+            or fresh.parameters.keys() != old.parameters.keys()
+            or fresh.read_buffers().keys() != old.read_buffers().keys()
+        ):
+            self.registry = fresh
+            self.rank_state.follow_modules(fresh.replicated())
+            self._keep_names()
+
+    def _keep_names(self) -> None:
+        """Keep the names that a checkpoint contains; see NAMES."""
+        if self._context.checkpoint_directory is not None and self.registry is not None:
+            self._names = dict(self.registry.state_dict_names())
+
+    def _record(
+        self, step: int, of_rank: tuple[Node, Tensors], *, is_wary: bool = False
+    ) -> CommittedState:
+        """Record the current state as that of a step, and return it. See `read`."""
+        assert self.registry is not None
+        self.committed = self.read(step, of_rank, is_wary=is_wary)
+        self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
+        if self._context.page is not None:
+            self._context.page.set_num_shards(self.placement.num_shards)
+        return self.committed
+
+    def read(
+        self,
+        step: int,
+        of_rank: tuple[Node, Tensors],
+        *,
+        is_wary: bool = False,
+        is_apart: bool = False,
+    ) -> CommittedState:
+        """Return the current state as that of a step.
+
+        Args:
+            of_rank: the result of `RankState.commit`.
+            is_wary: see `commit`.
+            is_apart: the state of the last commit must stay valid, so its memory is not used.
+        """
+        registry = self.registry
+        assert registry is not None
+        tree, others = registry.read_metadata()
+        states = self._read_states(registry, tree)
+        compare = is_wary or is_apart or self.num_commits <= FIRST_STEPS
+        of_buffers, of_fields = (
+            partial(its.take, step, compare=compare, is_apart=is_apart) for its in self._copies
+        )
+        buffers = of_buffers(registry.read_buffers(), registry.always)
+        tree[RANK], fields = of_rank
+        shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
+        others |= of_fields(fields, set())
+        parameters = registry.parameters
+        if self.keeps_copy:
+            old = {} if is_apart else self.tensors()
+            parameters, states = host_copies(parameters, old), host_copies(states, old)
+        state = CommittedState(StateSnapshot(step, tree, parameters, buffers, states, others))
+        if self._is_watched(step):
+            state.take_checksums(PARAMETERS)
+        if self._context.checkpoint_directory is not None:
+            state.take_sample()  # for `KeptResult.end_function`
+        return state
+
+    def _read_states(self, registry: ProtectedObjects, tree: dict[str, Node]) -> Tensors:
+        """Return the optimizer state, and add the metadata of the optimizers to the tree."""
+        for entry in registry.optimizers:
+            tree[entry.name] = entry.read()
+        # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
+        # of the last call, because other callers may have used `read` in between.
+        sources = [entry.states for entry in registry.optimizers]
+        if not self._state_sources or not all(map(is_, sources, self._state_sources)):
+            self._states = {key: t for source in sources for key, t in source.items()}
+            self._state_sources = sources
+        return self._states
+
+    def _is_watched(self, step: int) -> bool:
+        """Return whether checksums must show if the next step changes parameters early.
+
+        Unless the script is known to do so, they watch the first steps of a job, and then fewer and
+        fewer steps. A recovery from memory needs none.
+        """
+        resumed = self._context.resume_point
+        first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
+        is_sample = step > resumed.step and is_comparison_due(step)
+        return bool(self.known_writes.early) or step - first_step < FIRST_STEPS or is_sample
+
+
+def host_copies(tensors: Tensors, old: Tensors) -> Tensors:
+    """Return copies in host memory. They use the memory of the old copies, if it fits."""
+    copies = {}
+    for key, tensor in tensors.items():
+        copy = old.get(key)
+        if copy is None or (copy.shape, copy.dtype) != (tensor.shape, tensor.dtype):
+            copy = torch.empty_like(tensor, device="cpu")
+        copies[key] = copy.copy_(tensor.detach())
+    return copies
+
+
+def _scaler_marks(registry: ProtectedObjects) -> list[Any]:
+    """Return the identity and the version of each scale, which `scaler.update()` changes. None: the
+    scaler has no scale yet."""
+    scales = [scale_of(scaler) for scaler in registry.scalers]
+    return [None if scale is None else (id(scale), version_of(scale)) for scale in scales]

@@ -1,0 +1,167 @@
+"""Lets the ranks agree on each memory checkpoint, and gives it the committed step.
+
+places/memory_checkpoint.py has the slots, the interval, and the thread that copies.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from functools import partial
+
+from resilient.protocol.page import Page
+from resilient.state.committed import CommittedState
+from resilient.state.gather import gather
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.live import FIRST_STEPS, LiveState
+from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints, Readiness
+from resilient.torch_private.tensors import local_tensor
+
+_POLL_S = 0.002  # while the ranks wait for a memory checkpoint
+
+
+class MemorySaver:
+    """Writes committed steps to the memory of the node."""
+
+    def __init__(self, context: RankContext, live: LiveState) -> None:
+        self._context = context
+        self._live = live
+        self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this generation makes memory checkpoints."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_on
+
+    def stop(self) -> None:
+        """Stop making copies, because the tensors are about to be overwritten."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.stop()
+
+    def enter(self, generation: int, step: int, predecessor: Page | None) -> None:
+        """Prepare the memory checkpoints from this step on, after `RankContext.divide`.
+
+        They are on only if every rank has them.
+        """
+        context = self._context
+        if (checkpoints := context.memory_checkpoints) is None:
+            return
+        checkpoints.erase_after(step)
+        options, rank, places = context.options, context.rank, context.places
+        every = _common_interval([its.checkpoint_every for its in options])
+        if context.verify_every and every:
+            # With an interval of 1, each call of `checkpoint` makes a checkpoint.
+            checkpoints.enter(step - 1, 1, rank, places, generation)
+        else:
+            copy_every = _common_interval([its.copy_every for its in options])
+            checkpoints.enter(step, every, rank, places, generation, copy_every)
+        self._pinned_step = -1
+        if predecessor is not None and context.page is not None:
+            for other in checkpoints.steps():
+                if record := predecessor.kept(other):
+                    context.page.pin(other, record)
+
+    def begin(self, needed: tuple[int, int] | None) -> None:
+        """Make a memory checkpoint now if a single fault would lose a shard. Collective.
+
+        Args:
+            needed: see `MemoryCheckpoints.keep_best`.
+        """
+        checkpoints, group = self._context.memory_checkpoints, self._context.group()
+        if self._live.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
+            checkpoints.keep_best(
+                partial(gather, group=group), needed, self._live.placement.sharding_id
+            )
+            self.checkpoint()
+
+    def checkpoint(self) -> None:
+        """Write the committed step to the memory of the node, if it is time. Collective."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is None or committed is None:
+            return
+        checkpoints.pace.add(committed.step, time.monotonic())
+        while checkpoints.is_due(committed.step):
+            if not self._agree_on_checkpoint(checkpoints, committed) and checkpoints.is_due(
+                committed.step
+            ):
+                self._context.progress()
+                time.sleep(_POLL_S)
+
+    def checkpoint_before_last_step(self) -> None:
+        """Write the committed step to the memory of the node, if this is possible now. Collective.
+
+        The next step includes the code after the batches of an epoch, which can take long. A fault
+        there then repeats only this step.
+        """
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is None or committed is None:
+            return
+        for _ in range(2):  # the first agreement in a generation only finds the memory
+            if checkpoints.is_on and self._pinned_step != committed.step:
+                self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
+
+    def _agree_on_checkpoint(
+        self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
+    ) -> bool:
+        """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
+        began_s = time.thread_time()
+        num_bytes = sum(local_tensor(its).nbytes for its in committed.snapshot.flatten().values())
+        words = checkpoints.report(committed.step, num_bytes + len(self._live.placement.tables))
+        reports = [Readiness(*its) for its in self._context.all_gather([*words])]
+        begins = checkpoints.agree(committed.step, reports, is_extra=is_extra)
+        # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
+        # another step could displace the copy of that step.
+        if begins and committed.step % (self._context.verify_every or 1) == 0:
+            self.copy(committed.step)
+        if begins or self._live.placement.num_shards == 1:
+            checkpoints.training_thread_s = time.thread_time() - began_s
+        return begins
+
+    def copy(self, step: int, request: DiskRequest | None = None) -> bool:
+        """Write a step to the memory of the node. All ranks call this at the same step.
+
+        Only one rank of each node writes a shard. Every rank keeps its own small state.
+
+        Args:
+            request: have the writer process write the copy to disk.
+
+        Returns:
+            Whether this rank has begun a copy.
+        """
+        live = self._live
+        checkpoints = self._context.memory_checkpoints
+        if checkpoints is None:
+            return False
+        is_new = self._pinned_step != step or live.placement.num_shards > 1  # see `ShardSlots.disk`
+        if is_new:
+            self._pinned_step = step
+            live.rank_state.pin(step, checkpoints.steps())
+        is_wanted = request or (is_new and checkpoints.can_write)
+        if not is_wanted or not live.has_step(step):
+            return False
+        label = live.placement.state_copy(step, "memory")
+        has_begun = checkpoints.begin(label, live.part(step), request)
+        self.wait_if_written_early(step)
+        return has_begun
+
+    def wait_if_written_early(self, step: int) -> None:
+        """Wait for the copies if the script may change parameters before its optimizer step."""
+        if self._live.known_writes.early or self._context.resume_point.step + FIRST_STEPS > step:
+            self._context.wait_for_copies()
+
+    def copy_section(self, step: int) -> None:
+        """Write the step again, if a section has changed it and it is in a memory checkpoint.
+
+        Shards are not written again. A fault could leave some of them with the changes of the
+        section, and others without.
+        """
+        if self._pinned_step == step and self._live.placement.num_shards == 1:
+            self._pinned_step = -1
+            self.copy(step)
+
+
+def _common_interval(intervals: Sequence[int]) -> int:
+    """Return the longest of the intervals that the ranks want, or 0 if a rank wants none."""
+    return 0 if 0 in intervals else max(intervals)

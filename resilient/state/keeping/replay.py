@@ -1,0 +1,147 @@
+"""Undoes the effects of the code that runs again after a fault.
+
+The train function is called again from its top, so the code between `job.protect()` and the first
+batch runs a second time. The restored step already includes its effects.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from resilient.errors import CheckpointMissing
+from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
+from resilient.state.keeping.changes import ScriptChanges
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.live import LiveState, host_copies
+from resilient.state.objects import settings
+from resilient.state.small.rank_state import EpochStart
+from resilient.state.snapshot import Tensors, local_of
+
+
+class Replay:
+    """Watches the code before the batches of an epoch, and rewinds the state after it."""
+
+    def __init__(self, context: RankContext, live: LiveState, changes: ScriptChanges) -> None:
+        self._context = context
+        self._live = live
+        self._changes = changes
+        self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
+
+    def release(self) -> None:
+        """Undo the writes of code that was interrupted, and free what was saved for this."""
+        if self._live.committed is not None:
+            self.undo_writes(self._live.committed)
+        self._saved = NOTHING, {}
+
+    def rewind_rng(self) -> None:
+        """Set the random number generators back to the committed step, when the first batch is
+        requested.
+
+        After a fault, the train function may draw random numbers again before its loop. A run
+        without a fault would not do this, so it must not change the training.
+        """
+        live = self._live
+        if live.committed is not None and live.num_commits == 0:
+            live.rank_state.rewind_generators()
+
+    def rewind_small_state(self) -> None:
+        """Restore the generators, schedulers, hyperparameters and other small objects to the
+        committed step. Parameters, buffers and the state of optimizers stay as they are."""
+        live = self._live
+        self.rewind_rng()
+        committed, registry = live.committed, live.registry
+        if committed is not None and registry is not None and live.num_commits == 0:
+            registry.restore_others(committed.snapshot)
+            live.rank_state.rewind_values(committed.snapshot)
+            live.accept_scalers()
+            if self._changes.new_settings:
+                settings.apply(self._changes.new_settings, schedules := registry.read_schedules())
+                registry.write_schedules(schedules)
+
+    def watch_writes(self) -> None:
+        """Find out whether the following code writes to the tensor state, until `begin_batches`."""
+        live = self._live
+        self._context.wait_for_copies()
+        if live.committed is not None and not live.committed.has_marks:
+            live.committed.mark()
+
+    def expect_repetition(self, *, is_unknown: bool) -> None:
+        """Prepare for `rewind_modules`, because code runs again that the restored step includes.
+
+        Usually this code is known not to write to the tensor state. Otherwise the tensors to which
+        it writes are copied to the host.
+
+        Args:
+            is_unknown: the code was not watched the first time, so it may change parameters.
+        """
+        live = self._live
+        assert live.committed is not None
+        extent = max(live.known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
+        tensors = live.committed.tensors(extent).items()
+        self._saved = extent, {key: local_of(its).to("cpu", copy=True) for key, its in tensors}
+
+    def rewind_modules(self) -> None:
+        """Restore the modules and the state of the optimizers to the committed step.
+
+        Raises:
+            CheckpointMissing: the code has written to tensors, although it did not the first time.
+                The next generation gets them from elsewhere, and expects these writes.
+        """
+        live = self._live
+        live.follow_modules()
+        committed, registry = live.committed, live.registry
+        if committed is None or registry is None:
+            return
+        if not self.undo_writes(committed):
+            raise CheckpointMissing(
+                "the code between job.protect() and the batches has written to parameters or "
+                "optimizer state, which it did not before the fault: load weights before "
+                "job.protect()",
+                rank=self._context.rank,
+                step=committed.step,
+            )
+        # The optimizers would use the memory of the copy.
+        states = committed.snapshot.states
+        states = host_copies(states, {}) if live.keeps_copy else states
+        registry.restore(replace(committed.snapshot, states=states))
+        committed.mark()
+
+    def begin_batches(self) -> None:
+        """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""
+        self._saved = NOTHING, {}
+        if self._live.committed is not None:
+            self.undo_writes(self._live.committed)
+
+    def undo_writes(self, committed: CommittedState) -> bool:
+        """Take the marks, and write back what was saved. Return whether the state is as before."""
+        written, (extent, saved) = committed.take_marks(), self._saved
+        self._live.known_writes.learn(before_batches=written)
+        if written > extent:
+            committed.is_dirty = True
+        elif written:
+            tensors = committed.tensors()
+            for key, copy in saved.items():
+                local_of(tensors[key]).copy_(copy)
+            committed.accept()
+        return written <= extent
+
+    def drop_added_groups(self) -> None:
+        """Remove what the script has added to the optimizers after `protect`, because the code
+        that adds it may run again. The `rewind` methods undo this."""
+        for entry in self._live.registry.optimizers if self._live.registry else ():
+            entry.drop_added()
+
+    def read_epoch_start(self, step: int) -> EpochStart:
+        """Return the small state, because an epoch begins."""
+        live = self._live
+        assert live.registry is not None
+        return live.rank_state.read_epoch_start(step, live.registry.read_schedules())
+
+    def repeat_epoch(self, start: EpochStart) -> None:
+        """Return to the small state with which an epoch began. The `rewind` methods undo this."""
+        live = self._live
+        assert live.registry is not None
+        settings.apply(
+            self._changes.new_settings or {}, schedules := live.rank_state.repeat_epoch(start)
+        )
+        live.registry.write_schedules(schedules)

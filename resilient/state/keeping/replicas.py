@@ -1,0 +1,173 @@
+"""Finds out whether the ranks have the same state, so that each of them can replace another one.
+
+If they do not, the state of each rank becomes a shard; see rank_shards.py.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from resilient.errors import ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.gather import gather_words
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.disk import DiskSaver
+from resilient.state.keeping.live import FIRST_STEPS, LiveState
+from resilient.state.keeping.memory import MemorySaver
+from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving.restore import Restoration
+from resilient.state.objects.plain import MAX_SMALL_BYTES
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import object_of
+from resilient.state.snapshot import StateSnapshot
+
+
+class Replicas:
+    """The comparisons between the ranks.
+
+    Attributes:
+        must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
+            compare them before its commit.
+    """
+
+    def __init__(
+        self, context: RankContext, live: LiveState, memory: MemorySaver, disk: DiskSaver
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._memory = memory
+        self._disk = disk
+        self.must_compare = False
+        self._unused: rank_shards.UnusedStates | None = None
+        self._has_named_large = False
+
+    def release(self) -> None:
+        self._unused, self.must_compare = None, False
+
+    def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
+        """Compare the ranks in the next step if a single rank has made the restored one. Its
+        tensors could not differ."""
+        is_whole = not self._live.placement.sharding_id
+        self.must_compare = restoration.was_alone and self._context.world_size > 1 and is_whole
+        if self.must_compare or self._live.placement.was_resized:
+            self._unused = rank_shards.UnusedStates(registry)
+
+    def drop_unused(self) -> None:
+        """Free the optimizer state that only other ranks need; see `UnusedStates`."""
+        if self._unused is not None and self._live.placement.sharding_id:
+            self._unused.drop()
+
+    def check_mesh(self, snapshot: StateSnapshot) -> None:
+        """Raise a `ConfigError` if the state that was just committed cannot follow a mesh."""
+        live = self._live
+        registry, placement = live.registry, live.placement
+        if registry is None or not placement.tables:
+            return
+        # The large values of an owner are in its shard, unless a replica could replace it.
+        own = () if self._context.has_replicas else placement.owners
+        others = snapshot.others.items()
+        shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
+        if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
+            shard_checks.check_states(registry, snapshot.tree)
+
+    def compare_owners(self) -> None:
+        """Make the state of each rank a shard now, if the restore has given an owner large state
+        that no other rank could give. Collective."""
+        live = self._live
+        is_initial = self._context.resume_point.kind is ResumeKind.INITIAL
+        if is_initial or live.placement.sharding_id or not live.placement.owners:
+            return
+        must_compare = self.must_compare
+        self.must_compare, unused = False, self._unused
+        self.compare_tensors(has_ddp=True)
+        self.compare_ranks()
+        if not live.placement.sharding_id:
+            self.must_compare, self._unused = must_compare, unused
+
+    def compare_ranks(self) -> None:
+        """Compare the values of all ranks, and share their known writes. Collective."""
+        for key in self._live.rank_state.compare(self._context.peers()):
+            self._keep_apart(key)
+        known = self._live.known_writes
+        for words in self._context.all_gather([known.early, known.before_batches]):
+            known.learn(*words)
+
+    def _keep_apart(self, key: str) -> None:
+        """Give each rank a shard, because a large value differs between the ranks. Collective."""
+        context, live = self._context, self._live
+        placement, registry = live.placement, live.registry
+        if registry is None or live.committed is None or placement.num_shards == context.world_size:
+            return
+        if not (placement.tables or live.keeps_copy or context.verify_every):
+            self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
+        elif object_of(key) in registry.of_some:
+            if not placement.tables:  # else `check_mesh` knows whether this rank has a replica
+                raise _unshardable(object_of(key))
+        elif context.rank == 0 and not self._has_named_large:
+            # This is no error: a device may be faulty, or only different shards may differ.
+            self._has_named_large = True
+            context.note(
+                f"{key.partition(' #')[0]} differs between the ranks, and is larger than "
+                f"{MAX_SMALL_BYTES >> 20} MiB. In this job, a rank that is replaced would get that "
+                "of a replica. Make it equal on all replicas, or smaller"
+            )
+
+    def compare_tensors(self, *, has_ddp: bool) -> None:
+        """Compare the tensors of all replicas, and make them shards if they differ. Collective.
+
+        Args:
+            has_ddp: the script has a DDP module.
+
+        Raises:
+            ConfigError: the script has forgotten DDP, or the job verifies its replicas.
+        """
+        live = self._live
+        registry, committed, group = live.registry, live.committed, self._context.peers()
+        is_first, self.must_compare = self.must_compare, False
+        if live.placement.sharding_id or registry is None or committed is None or group is None:
+            return
+        if live.keeps_copy:
+            if names := registry.of_some.intersection(map(object_of, registry.parameters)):
+                raise _unshardable(min(names))
+            return
+        if committed.step and self._context.verify_every:
+            return  # a difference is then a fault of the hardware, which the verifier finds
+        unused, self._unused = self._unused, None
+        is_first, is_start = is_first or committed.step == 0, live.has_step(0)
+        line = rank_shards.find_difference(
+            registry, group, unused, is_first=is_first, is_start=is_start, has_ddp=has_ddp
+        )
+        if line:
+            self._become_shards(line, unused)
+
+    def _become_shards(self, line: str, unused: rank_shards.UnusedStates | None) -> None:
+        """Make the state of each rank a shard, and say so with this line. Collective."""
+        context, live = self._context, self._live
+        assert live.committed is not None
+        size, step, group = context.world_size, live.committed.step, context.peers()
+        self._unused = unused or self._unused
+        placement = msgspec.structs.replace(
+            live.placement,
+            sharding_id=size,
+            shard=context.rank,
+            num_shards=size,
+            was_resized=self._unused is not None,
+        )
+        if (checkpoints := context.memory_checkpoints) is not None:
+            checkpoints.erase_unsharded()  # they would give all ranks the state of one
+        live.placement = placement
+        context.divide(placement, range(size))
+        self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
+        # If the step in progress has overwritten the committed one, the copies begin after it.
+        (first,) = max(gather_words([step if live.has_step(step) else step + 1], group))
+        self._memory.enter(placement.generation, first, None)
+        if context.rank == 0:
+            context.note(line)
+        self._memory.checkpoint()
+
+
+def _unshardable(name: str) -> ConfigError:
+    return ConfigError(
+        f"only some ranks have {name}, whose tensors could not be restored with diloco= or "
+        "--verify-every: keep and update it on all ranks"
+    )

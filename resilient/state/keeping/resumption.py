@@ -1,0 +1,189 @@
+"""Loads the resume point into the objects of a new generation.
+
+This module finds what this rank has of the resume point, in memory or on disk. moving/restore.py
+then moves the state to the ranks that need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from contextlib import suppress
+
+import msgspec
+
+from resilient.errors import CheckpointError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.page import Page
+from resilient.state.keeping.changes import ScriptChanges
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.live import LiveState
+from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.sources import Sources
+from resilient.state.moving.restore import Holdings, RankOptions, Restoration, offer_of
+from resilient.state.moving.routes import Offer
+from resilient.state.moving.transfer import Link
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import Owners, find_owners
+from resilient.state.parts import Placement, placement_of
+from resilient.state.places import checkpoint_reader
+from resilient.state.small.rank_state import num_sections_in
+from resilient.state.snapshot import RANK, StateSnapshot
+
+
+class Resumption:
+    """The first half of `Protected.protect`. Its methods are collectives.
+
+    Attributes:
+        loaded: the step and the number of sections of the checkpoint that was loaded from disk.
+        needed: see `MemoryCheckpoints.keep_best`.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        live: LiveState,
+        changes: ScriptChanges,
+        memory: MemorySaver,
+        sources: Sources,
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._changes = changes
+        self._memory = memory
+        self._sources = sources
+        self.loaded = 0, 0
+        self.needed: tuple[int, int] | None = None
+
+    def load(
+        self,
+        registry: ProtectedObjects,
+        place: Placement,
+        options: RankOptions,
+        predecessor: Page | None,
+        confirm: Callable[[], None],
+    ) -> tuple[ProtectedObjects, Restoration]:
+        """Give the objects the state of the resume point; see `Protected.protect`.
+
+        Args:
+            place: a placement with only the new mesh and the new generation.
+
+        Returns:
+            A registry that also knows the owners of the objects, and the completed restore.
+        """
+        context, rank_state = self._context, self._live.rank_state
+        point, group = context.resume_point, context.group()
+        self.loaded = 0, 0
+        self._changes.clear()
+        link = Link(None) if group is None else Link.of(group)
+        link = link._replace(confirm=confirm, progress=context.progress)
+        is_initial, on_disk = point.kind is ResumeKind.INITIAL, self._placement_on_disk()
+        old_id = None if is_initial else (on_disk or point).sharding_id
+        if point.kind is not ResumeKind.MEMORY:
+            self._sources.give_up()
+        if is_initial:  # other ranks have step 0 after the next collective
+            rank_state.begin()
+        registry, owners = self._find_owners(registry, on_disk)
+        place = msgspec.structs.replace(place, owners=owners)
+        restoration = Restoration(
+            registry, place, old_id, context.rank, group, link, has_tables=registry.is_sharded
+        )
+        holdings = self._sources.holdings(point)
+        if on_disk is not None:
+            holdings.parts = self._read(restoration.shards_to_read(on_disk.num_shards), registry)
+        holdings.record = None if is_initial else self._find_record(predecessor)
+        restoration.describe(options, holdings)
+        context.agree(restoration.options)
+        context.divide(restoration.placement, restoration.shards)
+        self._memory.enter(place.generation, point.step, predecessor)
+        rank_state.begin_sending(point.step, predecessor)
+        if is_initial:
+            restoration.begin()
+        else:
+            self._restore(restoration, holdings, predecessor)
+        self.needed = (point.step, old_id or 0) if restoration.reads_memory else None
+        self._sources.give_up()
+        return registry, restoration
+
+    def settle(self, resume_point: ResumePoint) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective."""
+        live = self._live
+        if resume_point.kind is ResumeKind.INITIAL:
+            live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
+        else:
+            tree = live.snapshot(resume_point.step).tree
+            tree[RANK] = [live.rank_state.settle(self._context.peers()), tree[RANK][1]]
+
+    def _find_owners(
+        self, registry: ProtectedObjects, on_disk: Placement | None
+    ) -> tuple[ProtectedObjects, Owners]:
+        """Return a registry that knows which objects only some ranks have, and these ranks.
+        Collective.
+
+        On a mesh, the tables say which ranks have a module, and its optimizer follows it.
+        """
+        objects, is_sharded = registry.objects, registry.is_sharded
+        owners = find_owners(registry.of_rank if is_sharded else objects, self._context.peers())
+        if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
+            registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
+        # The restore adds the names of the old state.
+        self._live.rank_state.of_some = registry.of_some
+        return registry, owners
+
+    def _restore(
+        self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
+    ) -> None:
+        """Give the objects the state of the resume point from memory or disk. Collective."""
+        context, live = self._context, self._live
+        point, record, others = context.resume_point, holdings.record, []
+        snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
+        num_sections = num_sections_in(snapshot.tree)
+        if point.kind is ResumeKind.MEMORY:
+            record = self._find_record(predecessor, num_sections)
+            others = live.rank_state.offer(point.step, predecessor)
+            self._sources.erase_abandoned(point.step, num_sections)
+        else:
+            self.loaded = point.step, num_sections
+            new_fields = live.rank_state.find_new_fields(snapshot) if point.is_start else []
+            self._changes.note([f"{its} is new" for its in new_fields])
+            self._changes.note(restoration.changed_owners(snapshot) if point.is_start else [])
+            if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
+                data = checkpoint_reader.load_record(context.directory(), point.step, old)
+                others = [data] if data else []
+        restoration.restore_rank(live.rank_state, snapshot, record, others)
+
+    def _placement_on_disk(self) -> Placement | None:
+        """Return the placement of the resume point, if this is a checkpoint on disk."""
+        context = self._context
+        if context.resume_point.kind is not ResumeKind.DISK:
+            return None
+        return placement_of(
+            checkpoint_reader.load_tree(context.directory(), context.resume_point.step)
+        )
+
+    def _read(self, shards: Set[int], registry: ProtectedObjects) -> dict[Offer, StateSnapshot]:
+        """Read these shards of the resume point from disk."""
+        context = self._context
+        point, parts = context.resume_point, {}
+        for shard in sorted(shards):
+            part = checkpoint_reader.load(context.directory(), point.step, shard, context.progress)
+            if point.is_start:
+                self._changes.note(registry.fit_objects(part))
+            parts[offer_of(part)._replace(generation=0)] = part
+        return parts
+
+    def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.
+
+        The record on disk is also needed if a fault has interrupted this rank while it loaded the
+        checkpoint. The other ranks then send it the state, but they do not have its record.
+        """
+        context = self._context
+        step, directory, data = context.resume_point.step, context.checkpoint_directory, None
+        if context.resume_point.kind is ResumeKind.MEMORY:
+            data = self._live.rank_state.find(step, predecessor, num_sections)
+        if context.resume_point.kind is ResumeKind.DISK:
+            data = checkpoint_reader.load_record(context.directory(), step, context.rank)
+        elif data is None and directory is not None:
+            with suppress(CheckpointError):
+                data = checkpoint_reader.load_record(directory, step, context.rank)
+        return data

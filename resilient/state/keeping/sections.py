@@ -1,0 +1,117 @@
+"""Adds the changes of a section to the committed step.
+
+A section changes a step after its commit. Each rank first *prepares* the changed state, and then
+votes. So if any rank has ended a section, all ranks have prepared it, and can follow after a fault.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from resilient.state.committed import EVERYTHING, CommittedState
+from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.live import LiveState
+from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.replay import Replay
+from resilient.state.keeping.result import KeptResult
+from resilient.state.small.rank_state import record_of
+from resilient.state.snapshot import RANK
+
+
+class _Section(NamedTuple):
+    """A section that this rank has completed, and for which it votes.
+
+    Attributes:
+        record: the small state of this rank after the section.
+        state: None if the step was already lost.
+    """
+
+    step: int
+    record: bytes
+    state: CommittedState | None
+
+
+class SectionCommit:
+    """The two phases of the commit of a section. loop/sections.py holds the vote between them."""
+
+    def __init__(
+        self,
+        context: RankContext,
+        live: LiveState,
+        replay: Replay,
+        result: KeptResult,
+        memory: MemorySaver,
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._replay = replay
+        self._result = result
+        self._memory = memory
+        self._section: _Section | None = None  # it is kept between two generations
+
+    def begin(self) -> None:
+        """Prepare for code after a commit that may change the state, such as an evaluation."""
+        self._context.wait_for_copies()
+        committed = self._live.committed
+        if committed is not None and not committed.has_marks:  # else these watch the section, too
+            committed.look()
+            if committed.is_intact():
+                committed.take_checksums(EVERYTHING)
+            else:
+                committed.is_dirty = True
+
+    def prepare(self) -> None:
+        """Read the changes of a section, such as a new learning rate. The vote comes next."""
+        live = self._live
+        committed = live.committed
+        if committed is None or live.registry is None:
+            return
+        live.follow_modules()
+        has_result = self._result.is_kept and self._result.is_returning
+        of_rank, state = live.rank_state.read(), None
+        record = of_rank[0][0]
+        if not committed.is_dirty or has_result:
+            self._replay.begin_batches()  # an epoch may have no batches
+            committed.look()
+            state = live.read(committed.step, of_rank, is_apart=True)
+            state = self._result.in_place_of(state.snapshot) if has_result else state
+            record = state.snapshot.tree[RANK][0]
+        self._section = _Section(committed.step, record, state)
+        live.rank_state.prepare(committed.step, record)
+
+    def end(self, *, is_complete: bool = True) -> None:
+        """Add the changes of the prepared section to the newest step, because all ranks have voted.
+
+        Args:
+            is_complete: False: the section has failed on some rank, and the script has handled
+                this. The changes then belong to the next step.
+        """
+        live = self._live
+        section, self._section = self._section, None
+        if section is None:
+            return
+        if not is_complete:  # the newest record on the page must be a valid one
+            live.rank_state.accept(section.step, live.rank_state.by_step[section.step])
+            return
+        live.rank_state.accept(section.step, section.record)
+        if section.state is not None:
+            live.committed = section.state
+            self._memory.copy_section(section.step)
+
+    def include(self, step: int, num_sections: int) -> bool:
+        """End the section in whose vote this rank was interrupted, if another rank has ended it.
+        Otherwise forget it. Return whether it has ended.
+
+        Args:
+            step, num_sections: the state with which the job continues or ends.
+        """
+        live = self._live
+        section, self._section = self._section, None
+        if section is None or section.step != step:
+            return False
+        if record_of(section.record).num_sections != num_sections:
+            return False
+        live.rank_state.accept(step, section.record)
+        if live.has_step(step):  # else the section or a later error has changed the tensors
+            live.committed = section.state
+        return True
