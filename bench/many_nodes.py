@@ -52,7 +52,7 @@ from resilient.protocol import wire
 from resilient.protocol.model import StateCopy, Status
 from resilient_run.agent.loop import Agent
 from resilient_run.commands import run as run_command
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
@@ -172,13 +172,13 @@ class ObservedAgent(Agent):
 
     settled: Callable[[str, int], None]
 
-    def feed(self, event: node.NodeEvent) -> None:
+    def feed(self, event: nm.NodeEvent) -> None:
         super().feed(event)
         state = self.state
-        if isinstance(event, node.ReportsStored) and all(its.stored for its in state.outbox):
-            statuses = Counter(worker.status for worker in state.workers.values())
+        if isinstance(event, nm.ReportsStored) and all(its.stored for its in state.outbox.reports):
+            statuses = Counter(worker.status for worker in state.inventory.workers.values())
             if statuses == {Status.RESTORED: NUM_SLOTS, Status.READY: 1}:
-                self.settled(self.options.node, state.committed_step)
+                self.settled(self.options.node, state.inventory.committed_step)
 
 
 def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:

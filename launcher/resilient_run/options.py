@@ -32,7 +32,7 @@ from resilient.protocol.startup import CheckpointOptions
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.decisions.cluster.hang_detector import Limits
-from resilient_run.decisions.cluster.node import NodeConfig
+from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.health.custom_checks import LONG_TIMEOUT_S
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port

@@ -42,6 +42,8 @@ from resilient.protocol.model import (
 from resilient.protocol.ranks import Ranks, from_ranks, iterate, spans
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import node_test, policy
 from resilient_run.decisions.faults.policy import FaultVerdict
@@ -210,7 +212,7 @@ def resume_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 # ---------------------------------------------------------------- leases and fences
 
-_NodeResult = tuple[node.NodeState, list[node.NodeEffect], str]
+_NodeResult = tuple[NodeState, list[nm.NodeEffect], str]
 _OfNode = Callable[..., _NodeResult]
 
 
@@ -221,60 +223,59 @@ def _without(result: _NodeResult, kind: type[Any]) -> _NodeResult:
 
 @mistake((node, "_fence"), seed=24)
 def never_fences_itself(
-    right: _OfNode, state: node.NodeState, generation: int, reason: str, *_: Any
+    right: _OfNode, state: NodeState, generation: int, reason: str, *_: Any
 ) -> _NodeResult:
     """A node whose lease has ended continues to train, although other nodes may have its ranks."""
     return state, [], reason
 
 
 @mistake((node, "_is_ending"), seed=106)
-def fences_too_late(right: _OfNode, state: node.NodeState, now_s: float) -> bool:
+def fences_too_late(right: _OfNode, state: NodeState, now_s: float) -> bool:
     """The node stops after the end of its lease, and not before it."""
-    ends_s = state.lease_ends_s
+    ends_s = state.lease.ends_s
     return ends_s is not None and now_s >= ends_s + state.config.fence_margin_s
 
 
 @mistake((node, "_is_alone"), seed=106)
-def waits_for_peers_it_has_not(right: _OfNode, state: node.NodeState) -> bool:
+def waits_for_peers_it_has_not(right: _OfNode, state: NodeState) -> bool:
     """A node that trains alone waits for a failed collective before it stops."""
     return False
 
 
 @mistake((node, "_enter_if_due"), seed=8)
-def enters_without_a_lease(right: _OfNode, state: node.NodeState, now_s: float) -> _NodeResult:
+def enters_without_a_lease(right: _OfNode, state: NodeState, now_s: float) -> _NodeResult:
     """A node takes part in a recovery without checking that it still has a lease."""
-    free = replace(state, lost_lease=False, lease_ends_s=None, fenced=False)
+    free = state.with_lease(is_lost=False, ends_s=None, fenced=False)
     after, effects, reason = right(free, now_s)
-    lease = {"lost_lease": state.lost_lease, "lease_ends_s": state.lease_ends_s}
-    return replace(after, fenced=state.fenced, **lease), effects, reason
+    return replace(after, lease=state.lease), effects, reason
 
 
-@mistake((node._HANDLERS, node.Registered), seed=42)
+@mistake((node._HANDLERS, nm.Registered), seed=42)
 def comes_back_without_a_fence(
-    right: _OfNode, state: node.NodeState, event: node.Registered, now_s: float
+    right: _OfNode, state: NodeState, event: nm.Registered, now_s: float
 ) -> _NodeResult:
     """A node that lost its lease and got a new one continues in the old generation."""
-    result = _without(right(state, event, now_s), node.Fence)
-    return replace(result[0], kill_s=state.kill_s), *result[1:]
+    result = _without(right(state, event, now_s), nm.Fence)
+    return result[0].with_fence(kill_s=state.fence.kill_s), *result[1:]
 
 
-@mistake((node._HANDLERS, node.LeaseEnded), seed=24)
+@mistake((node._HANDLERS, nm.LeaseEnded), seed=24)
 def never_comes_back(
-    right: _OfNode, state: node.NodeState, event: node.LeaseEnded, now_s: float
+    right: _OfNode, state: NodeState, event: nm.LeaseEnded, now_s: float
 ) -> _NodeResult:
     """A node that has lost its lease never asks for another one."""
     after, effects, reason = right(state, event, now_s)
     return replace(after, attempts=state.attempts), effects, reason
 
 
-@mistake((node._HANDLERS, node.Renewed), seed=434)
+@mistake((node._HANDLERS, nm.Renewed), seed=434)
 def renewed_and_stays_out(
-    right: _OfNode, state: node.NodeState, event: node.Renewed, now_s: float
+    right: _OfNode, state: NodeState, event: nm.Renewed, now_s: float
 ) -> _NodeResult:
     """A plan arrives while the lease is about to end. When the lease is renewed, the node ignores
     this plan.
     """
-    return _without(right(state, event, now_s), node.EnterGeneration)
+    return _without(right(state, event, now_s), nm.EnterGeneration)
 
 
 # ---------------------------------------------------------------- orders and reports
@@ -282,48 +283,49 @@ def renewed_and_stays_out(
 
 @mistake((node._CHANGES, ch.Ordered), seed=27)
 def carries_orders_out_twice(
-    right: _OfNode, state: node.NodeState, change: ch.Ordered, now_s: float
+    right: _OfNode, state: NodeState, change: ch.Ordered, now_s: float
 ) -> _NodeResult:
     """Orders have no numbers. A node that reads an order again carries it out again."""
-    return right(replace(state, last_order=(0, 0), leader_term=0), change, now_s)
+    return right(state.with_leadership(last_order=(0, 0), newest_term=0), change, now_s)
 
 
 @mistake((node._CHANGES, ch.Ordered), seed=3)
 def obeys_orders_to_its_former_life(
-    right: _OfNode, state: node.NodeState, change: ch.Ordered, now_s: float
+    right: _OfNode, state: NodeState, change: ch.Ordered, now_s: float
 ) -> _NodeResult:
     """An order names a node, but not its incarnation. So a node that has come back obeys old
     orders.
     """
     name = state.config.node
-    mine = {name: state.incarnation} if name in change.incarnations else {}
+    mine = {name: state.lease.incarnation} if name in change.incarnations else {}
     return right(state, replace(change, incarnations=mine), now_s)
 
 
 @mistake((node, "_report_inventory"), seed=8)
 def tells_only_one_leader(
-    right: Callable[..., _NodeResult | None], state: node.NodeState, event: Any, now_s: float
+    right: Callable[..., _NodeResult | None], state: NodeState, event: Any, now_s: float
 ) -> _NodeResult | None:
     """A node reports its workers to the first leader only, and not to each new leader."""
-    if state.inventory_reported is not None and state.inventory_reported[0] == state.incarnation:
+    reported = state.leadership.inventory_reported
+    if reported is not None and reported[0] == state.lease.incarnation:
         return None
     return right(state, event, now_s)
 
 
 @mistake((node, "_send_due"), seed=63)
 def never_repeats_a_report(
-    right: Callable[..., Any], state: node.NodeState, now_s: float
-) -> tuple[node.NodeState, Sequence[node.NodeEffect]]:
+    right: Callable[..., Any], state: NodeState, now_s: float
+) -> tuple[NodeState, Sequence[nm.NodeEffect]]:
     """A node waits for the answer to a lost request without a timeout."""
-    return (state, []) if state.sent_s is not None else right(state, now_s)
+    return (state, []) if state.outbox.sent_s is not None else right(state, now_s)
 
 
-@mistake((node._HANDLERS, node.ReportsStored), seed=1)
+@mistake((node._HANDLERS, nm.ReportsStored), seed=1)
 def takes_all_for_stored(
-    right: _OfNode, state: node.NodeState, event: node.ReportsStored, now_s: float
+    right: _OfNode, state: NodeState, event: nm.ReportsStored, now_s: float
 ) -> _NodeResult:
     """A node takes an answer for reports that were not in the request."""
-    return right(state, node.ReportsStored(state.next_number), now_s)
+    return right(state, nm.ReportsStored(state.outbox.next_number), now_s)
 
 
 # ---------------------------------------------------------------- leaders
@@ -761,7 +763,7 @@ def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
 
 
 @mistake((node, "_has_unsaved_step"), seed=6, **_DISK)
-def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: node.NodeState) -> bool:
+def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: NodeState) -> bool:
     """A node that stops without a leader claims that its newest step is on disk."""
     return False
 
@@ -774,8 +776,8 @@ def takes_a_notice_for_the_end(right: Callable[..., bool], *_: Any) -> bool:
 
 @mistake((node, "_after_notice"), seed=789, **_DISK)
 def a_notice_prolongs_the_grace_period(
-    right: Callable[..., Any], config: node.NodeConfig, notice: node.StopRequest, now_s: float
-) -> node.StopRequest:
+    right: Callable[..., Any], config: NodeConfig, notice: StopRequest, now_s: float
+) -> StopRequest:
     """The grace period begins only when the script has had its time."""
     return notice._replace(at_s=notice.at_s + right(config, notice, now_s).spent_s)
 

@@ -18,7 +18,9 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Config, Outcome
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.liveness import Liveness
+from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.faults import slow_ranks
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
@@ -63,7 +65,7 @@ class Case:
         return "\n".join(result.trace)
 
 
-def ignore(state: node.NodeState, event: Any, now_s: float) -> Any:
+def ignore(state: NodeState, event: Any, now_s: float) -> Any:
     return state, [], ""
 
 
@@ -93,20 +95,23 @@ def test_a_plan_waits_for_the_lease_only_until_the_next_inventory(
     """A new leader may give other ranks to the workers that an inventory shows as free."""
     step, seen = node.step, []
 
-    def record(state: node.NodeState, event: Any, now_s: float) -> node.NodeDecision:
-        if isinstance(getattr(event, "change", None), ch.Published) and state.term is None:
+    def record(state: NodeState, event: Any, now_s: float) -> node.NodeDecision:
+        if (
+            isinstance(getattr(event, "change", None), ch.Published)
+            and state.leadership.own_term is None
+        ):
             seen.append((state, event))
         return step(state, event, now_s)
 
     monkeypatch.setattr(node, "step", record)
     Case((1, 1), []).trace()
     state, published = seen[0]
-    assert state.lease_ends_s is not None
-    late_s = state.lease_ends_s - state.config.fence_margin_s / 2
-    for event in [published, *[node.Changed(ch.LeaderChanged("other", 2))] * has_new_leader]:
+    assert state.lease.ends_s is not None
+    late_s = state.lease.ends_s - state.config.fence_margin_s / 2
+    for event in [published, *[nm.Changed(ch.LeaderChanged("other", 2))] * has_new_leader]:
         state = step(state, event, late_s).state
-    effects = step(state, node.Renewed(late_s + 10.0), late_s).effects
-    assert any(isinstance(its, node.EnterGeneration) for its in effects) is not has_new_leader
+    effects = step(state, nm.Renewed(late_s + 10.0), late_s).effects
+    assert any(isinstance(its, nm.EnterGeneration) for its in effects) is not has_new_leader
 
 
 def test_a_dead_agent_is_expelled_by_another_one_or_evicted_by_its_successor() -> None:
@@ -124,11 +129,11 @@ def test_a_node_waits_for_its_name_through_an_outage(monkeypatch: pytest.MonkeyP
     assert "waiting until its lease ends" in case.trace()
     right = node._rendezvous_failed
 
-    def counts_on(state: node.NodeState, event: node.RendezvousFailed, now_s: float) -> Any:
+    def counts_on(state: NodeState, event: nm.RendezvousFailed, now_s: float) -> Any:
         after, *rest = right(state, event, now_s)
-        return node._attempt(after, taken=state.attempts.taken), *rest
+        return after.with_attempts(taken=state.attempts.taken), *rest
 
-    monkeypatch.setitem(node._HANDLERS, node.RendezvousFailed, counts_on)
+    monkeypatch.setitem(node._HANDLERS, nm.RendezvousFailed, counts_on)
     assert broken(case.run()) == "end of a node"
 
 
@@ -208,7 +213,7 @@ def test_another_worker_writes_for_a_frozen_one(monkeypatch: pytest.MonkeyPatch)
     case = Case((2,), [InjectedFault("writer", 20.0)], replace(CONFIG, persists=True))
     trace = case.trace()
     assert "is stopped while it writes" in trace and "step 50 is on disk" in trace
-    monkeypatch.setitem(node._HANDLERS, node.WritersProbed, ignore)
+    monkeypatch.setitem(node._HANDLERS, nm.WritersProbed, ignore)
     assert broken(case.run()) == "frozen writer"
 
 
@@ -227,7 +232,7 @@ def test_a_restarting_rank_keeps_the_only_copy(monkeypatch: pytest.MonkeyPatch) 
     config = replace(CONFIG, orphan_timeout_s=15.0, last_source_timeout_s=10.0)
     case = Case((2,), [*ONCE, InjectedFault("crash", 30.0, arg=-9)], config, restart_s=45.0)
     assert "KillWorker" not in case.trace()
-    monkeypatch.setitem(node._HANDLERS, node.Restarting, ignore)
+    monkeypatch.setitem(node._HANDLERS, nm.Restarting, ignore)
     assert broken(case.run()) == "no copy is killed"
 
 

@@ -18,6 +18,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Phase, WaitKind
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.faults import policy
 from resilient_run.decisions.job import failover, machines, orders, recovery, transitions
 from resilient_run.decisions.members import placement, waits
@@ -70,7 +71,7 @@ def stop_while_all_ranks_are_cut_off(patch: pytest.MonkeyPatch) -> None:
 def stop_without_the_rendezvous(patch: pytest.MonkeyPatch) -> None:
     """A node without a lease waits for a leader that tells it to stop."""
 
-    def stop_if_asked(right: Any, state: node.NodeState, event: Any, now_s: float) -> Any:
+    def stop_if_asked(right: Any, state: NodeState, event: Any, now_s: float) -> Any:
         return None if node._has_lost_lease(state, now_s) else right(state, event, now_s)
 
     wrap(patch, node, "_stop_if_asked", stop_if_asked)
@@ -211,9 +212,9 @@ def an_abort_arrives_just_before_a_worker_restarts(patch: pytest.MonkeyPatch) ->
 def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> None:
     """A new incarnation keeps a plan for later, although it reports the members as free."""
 
-    def report_inventory(right: Any, state: node.NodeState, *rest: Any) -> Any:
+    def report_inventory(right: Any, state: NodeState, *rest: Any) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            if (state.inventory_reported or (None,))[0] != state.incarnation:
+            if (state.leadership.inventory_reported or (None,))[0] != state.lease.incarnation:
                 inner.setattr(node, "_plan_to_enter", lambda state: None)
             return right(state, *rest)
 
@@ -262,7 +263,7 @@ def a_new_leader_has_a_memory_checkpoint_in_its_backlog(patch: pytest.MonkeyPatc
 def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
     """Each order to write begins the count of the probes anew."""
 
-    def carry_out(right: Any, state: node.NodeState, effect: ev.Effect, now_s: float) -> Any:
+    def carry_out(right: Any, state: NodeState, effect: ev.Effect, now_s: float) -> Any:
         if isinstance(effect, ev.Persist):
             others = {w: its for w, its in state.writers.items() if w != effect.worker}
             state = replace(state, writers=others)
@@ -322,10 +323,10 @@ def a_node_thaws_after_its_time_to_stop(patch: pytest.MonkeyPatch) -> None:
 def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> None:
     """The grace period begins only when the node thaws."""
 
-    def end_notice(right: Any, state: node.NodeState, event: Any, now_s: float) -> Any:
-        if state.notice is not None:
-            at_s = max(state.notice.at_s, now_s - state.config.grace_s / 2 - 1e-6)
-            state = replace(state, notice=state.notice._replace(at_s=at_s))
+    def end_notice(right: Any, state: NodeState, event: Any, now_s: float) -> Any:
+        if state.stop.notice is not None:
+            at_s = max(state.stop.notice.at_s, now_s - state.config.grace_s / 2 - 1e-6)
+            state = state.with_stop(notice=state.stop.notice._replace(at_s=at_s))
         return right(state, event, now_s)
 
     wrap(patch, node, "_end_notice_if_due", end_notice)

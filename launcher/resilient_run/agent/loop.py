@@ -47,6 +47,7 @@ from resilient_run.checkpoints.lock import claim
 from resilient_run.checkpoints.upload import CheckpointCopies
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
@@ -117,7 +118,7 @@ class Agent:
             see=self.see,
             say=self.console.say,
             processes=self.pool.pids,
-            drain=lambda why: self.feed(node.Unfit(why)),
+            drain=lambda why: self.feed(nm.Unfit(why)),
             is_idle=self._is_idle,
             variables=lambda: environment.of_network(options, self.pool.network_variables),
         )
@@ -147,13 +148,13 @@ class Agent:
         self.peers = peers.Peers(
             self._hello,
             self._key,
-            dead=lambda peer: self.feed(node.PeerDied(peer)),
-            silent=lambda silent_s, num_peers: self.feed(node.PeersSilent(silent_s, num_peers)),
+            dead=lambda peer: self.feed(nm.PeerDied(peer)),
+            silent=lambda silent_s, num_peers: self.feed(nm.PeersSilent(silent_s, num_peers)),
             ttl_s=options.rendezvous.ttl_s,
         )
         self.state = node.initial(options.node_config)
-        self._events: deque[node.NodeEvent] = deque()
-        self._effects: deque[node.NodeEffect] = deque()
+        self._events: deque[nm.NodeEvent] = deque()
+        self._effects: deque[nm.NodeEffect] = deque()
         self._advancing = False
         self._wake: asyncio.TimerHandle | None = None
         self._logged: set[str] = set()
@@ -188,10 +189,10 @@ class Agent:
     async def _run(self) -> int:
         loop = self.loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_bug)
-        self._done: asyncio.Future[node.End] = loop.create_future()
+        self._done: asyncio.Future[nm.End] = loop.create_future()
         for signum in self.options.signals:
             if signal.getsignal(signum) is not signal.SIG_IGN:
-                loop.add_signal_handler(signum, self.feed, node.Signalled(signum))
+                loop.add_signal_handler(signum, self.feed, nm.Signalled(signum))
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
             loop.add_signal_handler(signum, self.pool.forward, signum)
         init_reaper.reap_if_first(loop, self.zygote.pid)
@@ -215,7 +216,7 @@ class Agent:
                 await self._meet(machine.result())
                 self.health.start()
             end = await self._done
-            if end.outcome is Outcome.MISCONFIGURED and self.state.incarnation is None:
+            if end.outcome is Outcome.MISCONFIGURED and self.state.lease.incarnation is None:
                 raise ConfigError(end.reason)
             leads = self.leading is not None
             if leads and end.outcome is Outcome.SIGNALLED and not self.has_seen_end:
@@ -269,9 +270,9 @@ class Agent:
     async def _wait_fit(self) -> None:
         """Wait until the health checks allow this node to train."""
         while why := await self.health.look():
-            self.feed(node.Unfit(why))
+            self.feed(nm.Unfit(why))
             await asyncio.sleep(UNFIT_S)
-        if self.state.unfit_s is not None:
+        if self.state.arrival.unfit_s is not None:
             self.console.say("this node is clean again")
 
     async def _start_copies(self) -> None:
@@ -306,7 +307,7 @@ class Agent:
         self.pool.roles = self.meeting.roles
         self.meeting.start()
         serves = isinstance(rendezvous, ServedRendezvous) and rendezvous.serves
-        self.feed(node.Opened(serves, machine))
+        self.feed(nm.Opened(serves, machine))
 
     async def _leave(self) -> None:
         """End all workers of this node, and then tell the other nodes."""
@@ -320,7 +321,7 @@ class Agent:
             await self.meeting.end(certain=gone)
         self.listener.close()  # last: for the other nodes, this is the end of the agent
 
-    def _tell_end(self, end: node.End, leads: bool) -> None:
+    def _tell_end(self, end: nm.End, leads: bool) -> None:
         """Write the report if this node leads, or else one line if the job has not succeeded."""
         if end.outcome is not None and leads and self.pool.plan is not None:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
@@ -378,8 +379,8 @@ class Agent:
             return
         job = self.leading.job if self.leading is not None else None
         decided = (job.outcome, job.root_cause, job.phase is Phase.CLOSED) if job else ()
-        self._decide(node.Broke(reason, *decided))
-        end = next(effect for effect in self._effects if isinstance(effect, node.End))
+        self._decide(nm.Broke(reason, *decided))
+        end = next(effect for effect in self._effects if isinstance(effect, nm.End))
         self._effects.clear()
         self._done.set_result(end)
         if self.leading is not None:
@@ -397,14 +398,14 @@ class Agent:
         """Take in an event of a worker or of this machine."""
         if isinstance(event, ev.NodeTested):
             event = self.health.with_links(event)
-        self.feed(node.Seen(event))
+        self.feed(nm.Seen(event))
 
     def _ask_leader(self, request: ev.Event) -> None:
         """Pass on a request that is repeated, if this node has joined the job."""
-        if self.state.incarnation is not None:
+        if self.state.lease.incarnation is not None:
             self.see(request)
 
-    def feed(self, event: node.NodeEvent) -> None:
+    def feed(self, event: nm.NodeEvent) -> None:
         """Take in an event, and carry out its effects, unless the worker pool holds them back."""
         self._events.append(event)
         self._advance()
@@ -429,11 +430,11 @@ class Agent:
         finally:
             self._advancing = False
 
-    def _decide(self, event: node.NodeEvent) -> None:
+    def _decide(self, event: nm.NodeEvent) -> None:
         now_s = time.monotonic()
         decision = node.step(self.state, event, now_s)
         before, self.state = self.state, decision.state
-        if before.waits_s is None and self.state.waits_s is not None and self.state.plan:
+        if before.waits_s is None and self.state.waits_s is not None and self.state.plans.published:
             self.console.say(
                 "this node has no lease, so its ranks do not train: waits for the rendezvous, for "
                 f"{self.state.config.give_up_s:g} s at most"
@@ -448,72 +449,72 @@ class Agent:
             self._wake = None
         if decision.wake_s is not None:
             self._wake = self.loop.call_at(decision.wake_s, self.feed, ev.TimePassed())
-        if isinstance(event, node.Changed) and isinstance(event.change, ch.Published):
+        if isinstance(event, nm.Changed) and isinstance(event.change, ch.Published):
             self._close_stores(event.change.plan.generation)
-        elif isinstance(event, node.Changed) and isinstance(event.change, ch.Closed):
+        elif isinstance(event, nm.Changed) and isinstance(event.change, ch.Closed):
             if not self.has_seen_end:
                 slurm.tell_end()
             self.has_seen_end, self.was_stopped = True, event.change.signum is not None
 
-    def _carry_out(self, effect: node.NodeEffect) -> None:
+    def _carry_out(self, effect: nm.NodeEffect) -> None:
         match effect:
-            case node.EnterGeneration(plan, in_new_processes):
+            case nm.EnterGeneration(plan, in_new_processes):
                 self._enter(plan, in_new_processes)
-            case node.Fence(generation, reason):
+            case nm.Fence(generation, reason):
                 self.console.say(f"the ranks of this node stop: {reason}")
                 self.pool.abort_all(generation, reason)
-            case node.CarryOut(ev.AnswerRelease() as answer):
+            case nm.CarryOut(ev.AnswerRelease() as answer):
                 self.drains.answer(answer)
-            case node.CarryOut(inner):
+            case nm.CarryOut(inner):
                 self._do(inner)
-            case node.ProbeWriters(workers):
-                self.feed(node.WritersProbed(self.pool.stopped_among(workers)))
-            case node.LimitCheckpoints(within_s):
+            case nm.ProbeWriters(workers):
+                self.feed(nm.WritersProbed(self.pool.stopped_among(workers)))
+            case nm.LimitCheckpoints(within_s):
                 self.loop.call_later(within_s, self.copies.cancel)
                 self.loop.call_later(within_s, self.pool.writer.cancel)
-            case node.NotifyScript():
+            case nm.NotifyScript():
                 self.pool.notify(effect)
-            case node.Say(text):
+            case nm.Say(text):
                 self.console.say(text)
-            case node.End():
+            case nm.End():
                 if not self._done.done():
                     self._done.set_result(effect)
             case _:
                 self._request(effect)
 
-    def _request(self, effect: node.NodeEffect) -> None:
+    def _request(self, effect: nm.NodeEffect) -> None:
         """Carry out an effect that needs the rendezvous."""
         assert self.meeting is not None
         match effect:
-            case node.ProbeLeader():
+            case nm.ProbeLeader():
                 self.meeting.probe_leader()
-            case node.Register(evict):
+            case nm.Register(evict):
                 self.meeting.register(evict)
-            case node.Abstain():
+            case nm.Abstain():
                 self.meeting.abstain()
-            case node.Expel(peer, term):
+            case nm.Expel(peer, term):
                 self.meeting.expel(peer, term)
                 if term is None:
                     # The job may have ended, and this agent learns it a moment later. Then no
                     # message is due.
                     self.loop.call_later(SHOW_S, self._tell_dead, peer.node)
-            case node.Campaign():
+            case nm.Campaign():
                 self.meeting.campaign()
-            case node.SendReports(reports):
+            case nm.SendReports(reports):
                 self.meeting.report(reports)
-            case node.Advise(event):
+            case nm.Advise(event):
                 self.meeting.advise(event)
-            case node.Forget(up_to):
+            case nm.Forget(up_to):
                 self.meeting.forget(up_to)
-            case node.Lead(term):
+            case nm.Lead(term):
                 self._lead(term)
-            case node.StepDown():
+            case nm.StepDown():
                 self._step_down()
 
     def _do(self, effect: ev.Effect) -> None:
         """Carry out an effect of the leader on workers of this node."""
         if isinstance(effect, ev.StartWorker):
-            plan = self.state.newest_plan
+            plan = self.state.plans.newest
             self.pool.start_worker(effect, plan)
             if plan is not None and not self.pool.managed:
                 self._close_stores(plan.generation)
@@ -531,19 +532,19 @@ class Agent:
         if not order.busy:
             self.health.free_devices()
         slots = {Slot(self.options.node, i) for i in range(self.options.num_slots)}
-        unused = slots if self.health.uses_devices else self.state.unfit
+        unused = slots if self.health.uses_devices else self.state.inventory.unfit
         self.node_tests.begin(order, unused, self.pool.network_variables)
         self.node_tests.note_nodes(self.meeting.addresses)
 
     def _has_ranks(self) -> bool:
-        plan = self.state.newest_plan
+        plan = self.state.plans.newest
         return plan is not None and self.options.node in plan.nodes
 
     def _is_idle(self) -> bool:
         """Return whether this is a standby node whose GPUs are free. A worker that has had a rank
         keeps its GPU."""
-        is_standby = self.state.newest_plan is not None and not self._has_ranks()
-        has_trained = any(its.generation >= 0 for its in self.state.workers.values())
+        is_standby = self.state.plans.newest is not None and not self._has_ranks()
+        has_trained = any(its.generation >= 0 for its in self.state.inventory.workers.values())
         return is_standby and not has_trained and not self.node_tests.is_running
 
     def _enter(self, plan: Plan, in_new_processes: bool) -> None:
@@ -605,7 +606,7 @@ class Agent:
     # ------------------------------------------------------------ other agents
 
     def _hello(self) -> peers.AgentHello:
-        return peers.AgentHello(self.options.node, self.state.incarnation)
+        return peers.AgentHello(self.options.node, self.state.lease.incarnation)
 
     def _key(self) -> bytes:
         """Return the key of the liveness ports. Nobody has it before the rendezvous is open."""
@@ -627,7 +628,7 @@ class Agent:
         other = self.meeting.addresses.get(nodes[(nodes.index(own) + 1) % len(nodes)])
         if other is None:
             return None
-        hello = peers.AgentHello(own, self.state.incarnation, sends_state=True, rank=rank)
+        hello = peers.AgentHello(own, self.state.lease.incarnation, sends_state=True, rank=rank)
         key = self._key()
         answer = await peers.dial(other.node, other.address, hello, key, peers.DIAL_TIMEOUT_S)
         return answer if isinstance(answer, peers.Connection) else None
@@ -671,12 +672,13 @@ class Agent:
     def _awaited(self) -> str:
         """Return what this node waits for after it has opened the rendezvous, or ""."""
         job = self.leading.job if self.leading is not None else None
-        if self.state.incarnation is None or self.state.waits_s is not None:
+        if self.state.lease.incarnation is None or self.state.waits_s is not None:
             return "the rendezvous to give this node a lease"
         if job is not None and job.wait is not None and job.wait.kind not in WHILE_TRAINING:
             is_for_workers = job.wait.kind is WaitKind.WORKERS
             return late_workers.in_words(job) if is_for_workers else job.wait.text
-        if self.state.newest_plan is None or (self.pool.managed and self.state.plan is None):
+        plans = self.state.plans
+        if plans.newest is None or (self.pool.managed and plans.published is None):
             return "the leader to give ranks to this node"
         if self._expects_train_function and self.pool.processes and not self.pool.managed:
             has_trained = any(self.pool.describe()["steps"].values())
@@ -716,13 +718,13 @@ class Agent:
         """Say whether the nodes without ranks are ready. Only the leader knows this of others."""
         if self.leading is not None and self.leading.job is not None:
             return readiness(self.leading.job)
-        plan, own = self.state.newest_plan, self.options.node
+        plan, own = self.state.plans.newest, self.options.node
         if plan is None or own in plan.nodes:
             return {}
-        num_ready = sum(its.status is Status.READY for its in self.state.workers.values())
-        if not self.state.workers:
+        num_ready = sum(its.status is Status.READY for its in self.state.inventory.workers.values())
+        if not self.state.inventory.workers:
             return {own: "not ready: it has no workers; the leader says why"}
-        if num_ready < len(self.state.workers):
+        if num_ready < len(self.state.inventory.workers):
             return {own: "not ready: its workers are starting"}
         return {own: f"ready, {self.node_tests.summary}"}
 
@@ -731,11 +733,12 @@ class Agent:
         job = self.leading.job if self.leading is not None else None
         if job is not None:
             return job.phase.value
-        if self.state.fenced or self.state.lost_lease:
+        if self.state.lease.fenced or self.state.lease.is_lost:
             return "without a lease"
-        if self.state.plan is None:
+        plans = self.state.plans
+        if plans.published is None:
             return "forming"
-        return "running" if self.state.entered == self.state.plan.generation else "waiting"
+        return "running" if plans.entered == plans.published.generation else "waiting"
 
 
 def _expects_train_function(options: Options) -> bool:

@@ -22,7 +22,7 @@ from typing import Any
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Plan
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.log import (
     Change,
     Closed,
@@ -89,7 +89,7 @@ class RendezvousSession:
         rendezvous: Rendezvous,
         presence: Presence,
         *,
-        feed: Callable[[node.NodeEvent], None],
+        feed: Callable[[nm.NodeEvent], None],
         fail: Callable[[Exception], None],
         say: Callable[[str], None],
         is_dead: Callable[[str], bool] = lambda identity: False,
@@ -155,10 +155,10 @@ class RendezvousSession:
     async def _probe_leader(self) -> None:
         leader = self.addresses.get(self.leader or "")
         if leader is None or not leader.address or leader.node == self.presence.node:
-            self._feed(node.LeaderProbed())
+            self._feed(nm.LeaderProbed())
         else:
             answers = await self._reaches(leader.node, leader.address)
-            self._feed(node.LeaderProbed("" if answers else leader.node))
+            self._feed(nm.LeaderProbed("" if answers else leader.node))
 
     def register(self, evict: int | None) -> None:
         """Request a new lease once, and feed the answer."""
@@ -177,27 +177,27 @@ class RendezvousSession:
             )
         except NameTaken as error:
             is_dead = self._is_dead(error.identity)
-            self._feed(node.NameRefused(str(error), error.incarnation, is_dead))
+            self._feed(nm.NameRefused(str(error), error.incarnation, is_dead))
             return
         except RendezvousError as error:
             self._failed(error, answers_register=True)
             return
         self.lease, self._renews = lease, True
         if lease.ttl_s is None:
-            self._feed(node.Registered(lease.incarnation, None))
+            self._feed(nm.Registered(lease.incarnation, None))
         else:
-            self._feed(node.Registered(lease.incarnation, sent_s + lease.ttl_s))
+            self._feed(nm.Registered(lease.incarnation, sent_s + lease.ttl_s))
             self._spawn(self._renew(lease, lease.ttl_s))
         early, self._early_changes = self._early_changes or [], None
         for change in early:
-            self._feed(node.Changed(change))
+            self._feed(nm.Changed(change))
 
     def _failed(self, error: RendezvousError, *, answers_register: bool) -> None:
         """Feed the error, or raise it if the job cannot continue."""
         if isinstance(error, StoreLost):
             raise error
         is_mistake, is_done = isinstance(error, ConfigError), isinstance(error, JobDone)
-        self._feed(node.RendezvousFailed(str(error), is_mistake, answers_register, is_done))
+        self._feed(nm.RendezvousFailed(str(error), is_mistake, answers_register, is_done))
 
     async def _renew(self, lease: Lease, ttl_s: float) -> None:
         while self.lease is lease and self._renews:
@@ -206,7 +206,7 @@ class RendezvousSession:
                 await self.rendezvous.keep_alive(lease, timeout_s=min(DEFAULT_TIMEOUT_S, ttl_s))
             except LeaseLost:
                 if self.lease is lease:
-                    self._feed(node.LeaseEnded())
+                    self._feed(nm.LeaseEnded())
                 return
             except RendezvousClosed:
                 return
@@ -218,7 +218,7 @@ class RendezvousSession:
                 pass
             else:
                 if self.lease is lease:
-                    self._feed(node.Renewed(sent_s + ttl_s))
+                    self._feed(nm.Renewed(sent_s + ttl_s))
             late_s = time.monotonic() - sent_s
             await asyncio.sleep(max(0.0, min(RENEW_S, ttl_s / 5) - late_s))
 
@@ -249,7 +249,7 @@ class RendezvousSession:
             if self._campaigning is lease:
                 self._campaigning = None
             if self.lease is lease:
-                self._feed(node.Elected(term))
+                self._feed(nm.Elected(term))
             return
 
     def resign(self, term: int) -> None:
@@ -269,7 +269,7 @@ class RendezvousSession:
         except RendezvousError:
             return
         if self.lease is lease:
-            self._feed(node.ReportsStored(reports[-1][0]))
+            self._feed(nm.ReportsStored(reports[-1][0]))
 
     def advise(self, event: ev.Event) -> None:
         """Send an event to the other nodes once, without storing it."""
@@ -282,7 +282,7 @@ class RendezvousSession:
             self._do_best_effort(self.rendezvous.forget(self.lease, up_to))
 
     def expel(self, other: NodeArrived, term: int | None) -> None:
-        """End the lease of another node. The arguments are those of `node.Expel`."""
+        """End the lease of another node. The arguments are those of `nm.Expel`."""
         if self.lease is not None:
             self._do_best_effort(
                 self.rendezvous.expel(
@@ -307,7 +307,7 @@ class RendezvousSession:
                 async for change in self.rendezvous.watch(reports=False):
                     self._update_nodes(change)
                     if self._early_changes is None:
-                        self._feed(node.Changed(change))
+                        self._feed(nm.Changed(change))
                     elif isinstance(change, Closed):
                         # This node was not part of the job that has ended.
                         raise RendezvousClosed("the previous job with this id is just ending")
@@ -320,7 +320,7 @@ class RendezvousSession:
                 # other nodes.
                 self._say(str(error))
                 if self._early_changes is None:
-                    self._feed(node.LeaseEnded())
+                    self._feed(nm.LeaseEnded())
             except RendezvousError as error:
                 self._failed(error, answers_register=False)
                 await asyncio.sleep(RETRY_S)

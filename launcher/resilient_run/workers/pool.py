@@ -36,7 +36,7 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.checkpoints.writer import WriterProcess
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.hang_detector import Detector, LongWork
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.slow_ranks import WorkSummary
@@ -103,7 +103,7 @@ class WorkerPool:
         zygote: ZygoteChannel,
         logs: Logs,
         *,
-        feed: Callable[[node.NodeEvent], None],
+        feed: Callable[[nm.NodeEvent], None],
         say: Callable[[str], None],
         resume: Callable[[], None],
         lost: Callable[[], None],
@@ -169,7 +169,7 @@ class WorkerPool:
         }
 
     def _see(self, event: ev.Event) -> None:
-        self._feed(node.Seen(event))
+        self._feed(nm.Seen(event))
 
     # ------------------------------------------------------------ life
 
@@ -338,7 +338,7 @@ class WorkerPool:
         shown = (w for w in self._errors if w in workers and self.worker_logs[w].is_shown)
         return {w for w in shown if first.setdefault(self._errors[w], w) != w}
 
-    def notify(self, effect: node.NotifyScript) -> None:
+    def notify(self, effect: nm.NotifyScript) -> None:
         """Tell ranks of a request to stop. A signal would also reach their data workers."""
         for worker in effect.workers:
             self._send(worker, wire.StopNotice(effect.signum))
@@ -479,7 +479,7 @@ class WorkerPool:
             self._see(stopped)
         for process in processes:
             if process.ready and process.page.read().activity == Activity.STARTING:
-                self._feed(node.Restarting(process.worker, generation))
+                self._feed(nm.Restarting(process.worker, generation))
         for timer, spare in list(self._delayed_spares.values()):
             timer.cancel()
             self._launch_spare(spare)
@@ -626,7 +626,7 @@ class WorkerPool:
             case ev.DrainRequested() if process.worker not in self._terminated:
                 self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
             case wire.HandlesStop():
-                self._feed(node.ScriptHandles(message.signums))
+                self._feed(nm.ScriptHandles(message.signums))
             case wire.CannotRehearse() if self._rehearses:
                 self._rehearses = False
                 self._say(

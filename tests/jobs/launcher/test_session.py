@@ -12,7 +12,7 @@ from resilient.errors import RendezvousError
 from resilient.protocol.model import Config
 from resilient_run.agent.leading import Leading
 from resilient_run.agent.session import Presence, RendezvousSession
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.job_store import JobStore
 from resilient_run.decisions.cluster.log import Change
 from resilient_run.rendezvous import Compacted
@@ -43,11 +43,11 @@ def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
         async def reaches(name: str, address: str) -> bool:
             return name in living
 
-        def feed(event: node.NodeEvent) -> None:
+        def feed(event: nm.NodeEvent) -> None:
             events.append(type(event))
-            if isinstance(event, node.LeaseEnded):
+            if isinstance(event, nm.LeaseEnded):
                 session.probe_leader()
-            elif event == node.LeaderProbed():
+            elif event == nm.LeaderProbed():
                 session.register(None)
 
         session = RendezvousSession(
@@ -61,7 +61,7 @@ def test_a_node_does_not_wait_for_a_leader_whose_end_it_has_missed() -> None:
         assert session.lease is not None
         for lease in (leader, session.lease):
             rendezvous.store.leave(lease, certain=False)
-        await wait_until_async(lambda: events.count(node.Registered) == 2, "it registers again")
+        await wait_until_async(lambda: events.count(nm.Registered) == 2, "it registers again")
         await session.end(certain=True)
 
     asyncio.run(test())

@@ -16,6 +16,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import ErrorInfo, Finding, Phase, Plan, ResumeKind, Slot, Worker
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node_messages as nm
 from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks
 from tests.simulation.checks.node_checks import NodeChecks
@@ -273,7 +274,8 @@ class Checks:
                 continue
             if not process.agent.runs or process.agent.host.is_frozen:
                 continue
-            if process.agent.state.lost_lease:  # it is away, even if the store still has its lease
+            # The node is away, even if the store still has its lease.
+            if process.agent.state.lease.is_lost:
                 continue
             if now_s < process.progress_s + SETTLED_S:
                 continue
@@ -334,7 +336,7 @@ class Checks:
     def on_node_decision(
         self,
         agent: SimulatedAgent,
-        event: node.NodeEvent,
+        event: nm.NodeEvent,
         decision: node.NodeDecision,
         now_s: float,
     ) -> None:
@@ -350,7 +352,7 @@ class Checks:
             f"{agent.name} enters a plan {plan.generation} that was not published",
         )
         # A node learns of its expulsion only when it has read the plans that came before it.
-        if (agent.name, agent.incarnation) not in self.expelled or agent.state.lost_lease:
+        if (agent.name, agent.incarnation) not in self.expelled or agent.state.lease.is_lost:
             self._ensure_lease(agent, f"enters generation {plan.generation}")
 
     def on_persist(self, agent: SimulatedAgent) -> None:

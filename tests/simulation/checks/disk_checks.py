@@ -179,7 +179,7 @@ class DiskChecks:
 
     def _is_heard(self, agent: SimulatedAgent) -> bool:
         """Return whether the store has all that this agent has reported."""
-        is_stored = all(report.stored for report in agent.state.outbox)
+        is_stored = all(report.stored for report in agent.state.outbox.reports)
         return is_stored and self.cluster.store.is_alive(agent.name, agent.incarnation)
 
     def _copies_of(self, agent: SimulatedAgent) -> list[SimulatedCopy]:
@@ -214,7 +214,8 @@ class DiskChecks:
     def on_stopped_alone(self, agent: SimulatedAgent) -> None:
         """Check a node that ends as stopped, although no leader has said so."""
         if self.cluster.settings.config.persists:
-            damaged = agent.state.plan.resume_point.damaged_steps if agent.state.plan else ()
+            plan = agent.state.plans.published
+            damaged = plan.resume_point.damaged_steps if plan else ()
             on_disk = self.cluster.disk.newest(damaged) or 0
             step = self._newest(self._copies_of(agent) + agent.reported_memory)
             text = f"{agent.name} ends as drained with step {step}, but the disk has {on_disk}"

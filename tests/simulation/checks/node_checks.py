@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from resilient.protocol.model import Outcome
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -40,19 +41,19 @@ class NodeChecks:
         self._reentry_errors: Counter[tuple[SimulatedAgent, int]] = Counter()  # by generation
 
     def on_decision(
-        self, agent: SimulatedAgent, event: node.NodeEvent, decision: node.NodeDecision
+        self, agent: SimulatedAgent, event: nm.NodeEvent, decision: node.NodeDecision
     ) -> None:
-        if isinstance(event, (node.Opened, node.Registered, node.Renewed)):
+        if isinstance(event, (nm.Opened, nm.Registered, nm.Renewed)):
             self._leased_s[agent] = self.cluster.timeline.now_s
         for effect in decision.effects:
-            if isinstance(effect, node.ProbeLeader):
+            if isinstance(effect, nm.ProbeLeader):
                 self._tried_s[agent] = self.cluster.timeline.now_s
-            elif isinstance(effect, node.Expel) and effect.term is not None:
+            elif isinstance(effect, nm.Expel) and effect.term is not None:
                 self._on_expel(agent, effect.peer)
-            elif isinstance(effect, node.Abstain):
+            elif isinstance(effect, nm.Abstain):
                 text = f"{agent.name} gives up its lease, although it reaches most nodes"
                 self.checks.ensure(_is_cut_off(agent), "expulsion", text)
-            elif isinstance(effect, node.End) and not isinstance(event, node.Changed):
+            elif isinstance(effect, nm.End) and not isinstance(event, nm.Changed):
                 text = f"{agent.name} ends as {effect.outcome}: {effect.reason}"
                 self.checks.ensure(self._may_end(agent, event, effect), "end of a node", text)
                 if effect.outcome is Outcome.DRAINED:
@@ -74,11 +75,11 @@ class NodeChecks:
 
     # ------------------------------------------------------------ the end of a node
 
-    def on_asked(self, agent: SimulatedAgent, event: node.NodeEvent) -> None:
+    def on_asked(self, agent: SimulatedAgent, event: nm.NodeEvent) -> None:
         """Note that somebody wants this node to stop, and check later that it has stopped."""
         now_s = self.cluster.timeline.now_s
         self._asked_s.setdefault(agent, now_s)
-        is_signal = isinstance(event, node.Signalled)
+        is_signal = isinstance(event, nm.Signalled)
         twice = is_signal and now_s - self._signalled_s.setdefault(agent, now_s) >= ECHO_S
         if twice:
             self._asked_twice.add(agent)
@@ -94,10 +95,10 @@ class NodeChecks:
         else:
             self.checks.ensure(not agent.runs, "end of a node", text)
 
-    def _may_end(self, agent: SimulatedAgent, event: node.NodeEvent, end: node.End) -> bool:
+    def _may_end(self, agent: SimulatedAgent, event: nm.NodeEvent, end: nm.End) -> bool:
         """Return whether the node has a true reason to end, although no leader has said so."""
         config, now_s = self.cluster.settings.config, self.cluster.timeline.now_s
-        if isinstance(event, node.Broke):
+        if isinstance(event, nm.Broke):
             return True
         if end.outcome is Outcome.UNFIT:
             return now_s - agent.booted_s >= config.min_nodes_timeout_s - SLACK_S
@@ -110,10 +111,10 @@ class NodeChecks:
         without_s = now_s - self._leased_s[agent] + SLACK_S
         if end.outcome is not Outcome.NODE_LOST:
             return False  # no two simulated agents with the same name run at the same time
-        if isinstance(event, node.RendezvousFailed) and agent.incarnation is None:
+        if isinstance(event, nm.RendezvousFailed) and agent.incarnation is None:
             return without_s >= agent.state.config.connect_timeout_s
         tried_s = max(self._tried_s[agent], agent.host.thawed_s)
-        has_tried = not agent.state.lost_lease or now_s - tried_s < ATTEMPT_S
+        has_tried = not agent.state.lease.is_lost or now_s - tried_s < ATTEMPT_S
         return has_tried and without_s >= config.min_nodes_timeout_s
 
     # ------------------------------------------------------------ its workers

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
 from tests.simulation.show import show
 from tests.simulation.world.generation_model import error_of
@@ -345,7 +345,7 @@ class FaultInjector:
             slot = Slot(host.name, fault.slot % host.num_slots)
             host.agent.see(ev.HealthCheckFailed(slot, "bad memory"))
 
-    def _ask(self, host: SimulatedHost, event: node.NodeEvent, after_s: float) -> None:
+    def _ask(self, host: SimulatedHost, event: nm.NodeEvent, after_s: float) -> None:
         """Ask the agent that runs on this host now to stop."""
         cluster, agent = self._cluster, host.agent
 
@@ -364,21 +364,21 @@ class FaultInjector:
         self._cluster.is_cancelled = True
         spread_s = (0.1, 0.5, 5.0)[fault.arg % 3]
         for host in self._cluster.hosts:
-            self._ask(host, node.Signalled(15), self._cluster.rng.uniform(0.0, spread_s))
+            self._ask(host, nm.Signalled(15), self._cluster.rng.uniform(0.0, spread_s))
 
     def _signal(self, fault: InjectedFault) -> None:
         """Send a signal to one agent: once, with an echo, or a second time on purpose."""
         host = self._host(fault)
         if host is not None:
             for after_s in [(0.0,), (0.0, 0.1), (0.0, 1.0)][fault.arg % 3]:
-                self._ask(host, node.Signalled(15), after_s)
+                self._ask(host, nm.Signalled(15), after_s)
 
     def _unfit(self, fault: InjectedFault) -> None:
         """Let a whole node fail its health checks for a while."""
         host = self._cluster.hosts[fault.node % len(self._cluster.hosts)]
         host.num_ailments += 1
         if host.agent is not None and host.agent.watch is not None:
-            self._ask(host, node.Unfit("it is too hot"), 0.0)
+            self._ask(host, nm.Unfit("it is too hot"), 0.0)
 
         def end() -> None:
             host.num_ailments -= 1
@@ -388,7 +388,7 @@ class FaultInjector:
     def _zygote(self, fault: InjectedFault) -> None:
         host = self._host(fault)
         if host is not None and host.agent is not None and not host.is_frozen:
-            host.agent.feed(node.Broke("the zygote has ended"))
+            host.agent.feed(nm.Broke("the zygote has ended"))
 
     # ------------------------------------------------------------ the network and the store
 

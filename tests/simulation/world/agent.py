@@ -16,7 +16,9 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Plan, Worker
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
+from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.peers import SimulatedPeers
@@ -52,7 +54,7 @@ class SimulatedAgent:
         self.booted_s = cluster.timeline.now_s
         self.peers = SimulatedPeers(self)
         self.leader: leader.LeaderState | None = None
-        self._config = node.NodeConfig(
+        self._config = NodeConfig(
             host.name,
             host.num_slots,
             fence_margin_s=cluster.settings.fence_margin_s,
@@ -84,18 +86,18 @@ class SimulatedAgent:
 
     @property
     def incarnation(self) -> int | None:
-        return self.state.incarnation
+        return self.state.lease.incarnation
 
     def boot(self) -> None:
         """Join the job as soon as the machine passes its health checks."""
         if not self.runs:
             return
         if self.host.num_ailments:
-            self.feed(node.Unfit("it is too hot"))
+            self.feed(nm.Unfit("it is too hot"))
             self.host.later(UNFIT_S, self.boot)
         else:
             self.watch = SimulatedWatch(self, self._on_changes, self._on_compacted)
-            self.feed(node.Opened())
+            self.feed(nm.Opened())
 
     def watches(self) -> list[SimulatedWatch]:
         return [watch for watch in (self.watch, self.leader_watch) if watch is not None]
@@ -105,7 +107,7 @@ class SimulatedAgent:
 
     # ------------------------------------------------------------ the node's decisions
 
-    def feed(self, event: node.NodeEvent) -> None:
+    def feed(self, event: nm.NodeEvent) -> None:
         if self.runs:
             self._apply(event, node.step(self.state, event, self.host.clock_s))
 
@@ -113,7 +115,7 @@ class SimulatedAgent:
         """Report what a worker of this node or the machine has done."""
         if self.runs:
             self.note(self.cluster.show(event))
-            self.feed(node.Seen(event))
+            self.feed(nm.Seen(event))
 
     def report_memory(self) -> None:
         """Report the memory checkpoints if they have changed."""
@@ -139,7 +141,7 @@ class SimulatedAgent:
             self.host.later(WORK_AGAIN_S, self._report_work)
 
     def _report_work(self) -> None:
-        plan = self.state.plan
+        plan = self.state.plans.published
         if plan is None or plan.generation != self._measured:
             return
         ranks = []
@@ -151,7 +153,7 @@ class SimulatedAgent:
             ranks.append(ev.RankWork(member.rank, work_s, work_s, 0.0, work_s, wait_s, 1.0))
         self.see(ev.WorkMeasured(self.name, plan.generation, tuple(ranks)))
 
-    def _apply(self, event: node.NodeEvent, decision: node.NodeDecision) -> None:
+    def _apply(self, event: nm.NodeEvent, decision: node.NodeDecision) -> None:
         self.state = decision.state
         now_s = self.host.clock_s
         self.cluster.checks.on_node_decision(self, event, decision, now_s)
@@ -175,60 +177,60 @@ class SimulatedAgent:
             self._timer_s = self._wake_s
             self.host.at_clock(self._wake_s, self._on_timer)
 
-    def _carry_out(self, effect: node.NodeEffect) -> None:
+    def _carry_out(self, effect: nm.NodeEffect) -> None:
         match effect:
-            case node.EnterGeneration(plan, in_new_processes):
+            case nm.EnterGeneration(plan, in_new_processes):
                 self._enter(plan, in_new_processes)
-            case node.Fence(generation, reason):
+            case nm.Fence(generation, reason):
                 self.note(f"fences generation {generation}: {reason}")
                 self._abort(generation, sorted(self.processes))
-            case node.CarryOut(inner):
+            case nm.CarryOut(inner):
                 self._order(inner)
-            case node.ProbeWriters(workers):
+            case nm.ProbeWriters(workers):
                 stopped = tuple(worker for worker in workers if self.processes[worker].stopped)
-                self._feed_next(node.WritersProbed(stopped))
-            case node.LimitCheckpoints():
+                self._feed_next(nm.WritersProbed(stopped))
+            case nm.LimitCheckpoints():
                 pass  # simulated checkpoints are not uploaded
-            case node.NotifyScript(workers):
+            case nm.NotifyScript(workers):
                 for worker in workers:
                     self._with(worker, lambda process: process.notify())
-            case node.Say(text):
+            case nm.Say(text):
                 self.note(f"says: {text}")
-            case node.End(reason, outcome):
+            case nm.End(reason, outcome):
                 self.note(f"ends: {outcome.value if outcome else None}: {reason}")
                 self.outcome = outcome
                 self._end()
             case _:
                 self._request(effect)
 
-    def _feed_next(self, event: node.NodeEvent) -> None:
+    def _feed_next(self, event: nm.NodeEvent) -> None:
         """Feed the answer to an effect after the other effects of the same decision."""
         self.host.later(0.0, lambda: self.feed(event))
 
-    def _request(self, effect: node.NodeEffect) -> None:
+    def _request(self, effect: nm.NodeEffect) -> None:
         """Carry out an effect that needs the store."""
         match effect:
-            case node.ProbeLeader():
-                self._feed_next(node.LeaderProbed(self.peers.silent_leader()))
-            case node.Register(evict):
+            case nm.ProbeLeader():
+                self._feed_next(nm.LeaderProbed(self.peers.silent_leader()))
+            case nm.Register(evict):
                 self._register(evict)
-            case node.Abstain():
+            case nm.Abstain():
                 self._renews = False
-            case node.Expel(peer, term):
+            case nm.Expel(peer, term):
                 self._expel(peer, term)
-            case node.Campaign():
+            case nm.Campaign():
                 self._campaign()
-            case node.SendReports(reports):
+            case nm.SendReports(reports):
                 self._report(reports)
-            case node.Advise(event):
+            case nm.Advise(event):
                 incarnation, store = self.incarnation or 0, self.cluster.store
                 call(self, lambda: store.advise(self._lease(incarnation), event))
-            case node.Forget(up_to):
+            case nm.Forget(up_to):
                 incarnation, store = self.incarnation or 0, self.cluster.store
                 call(self, lambda: store.forget(self._lease(incarnation), up_to))
-            case node.Lead(term):
+            case nm.Lead(term):
                 self._lead(term)
-            case node.StepDown():
+            case nm.StepDown():
                 self._drop_leader()
                 self._resign()
 
@@ -314,7 +316,7 @@ class SimulatedAgent:
             if process is not None and process.stage != "gone":
                 process.abort(generation)
                 if process.is_restarting:
-                    self._feed_next(node.Restarting(worker, generation))
+                    self._feed_next(nm.Restarting(worker, generation))
 
     def _kill(self, worker: Worker) -> None:
         self._with(worker, lambda process: process.kill())
@@ -387,7 +389,7 @@ class SimulatedAgent:
             incarnation = lease.incarnation
             self._renews, self._campaign_since = True, None
             self.note(f"registered as incarnation {incarnation}")
-            self.feed(node.Registered(incarnation, ends_s))
+            self.feed(nm.Registered(incarnation, ends_s))
             self.host.later(cluster.settings.renew_s, lambda: self._renew(incarnation))
 
         def refused(error: RendezvousError) -> None:
@@ -395,13 +397,11 @@ class SimulatedAgent:
                 # After a loss of power, the machine knows nothing about its former processes.
                 other = cluster.agents[error.incarnation]
                 is_dead = not other.runs and not other.has_lost_power
-                self.feed(node.NameRefused(str(error), error.incarnation, is_dead))
+                self.feed(nm.NameRefused(str(error), error.incarnation, is_dead))
             else:
-                self.feed(node.RendezvousFailed(str(error)))
+                self.feed(nm.RendezvousFailed(str(error)))
 
-        call(
-            self, register, answered, refused, lambda: self.feed(node.RendezvousFailed("no answer"))
-        )
+        call(self, register, answered, refused, lambda: self.feed(nm.RendezvousFailed("no answer")))
 
     def _expel(self, peer: ch.NodeArrived, term: int | None) -> None:
         if self.incarnation is not None:
@@ -410,7 +410,7 @@ class SimulatedAgent:
             call(self, lambda: store.expel(lease, term, peer.node, peer.incarnation, term is None))
 
     def _renew(self, incarnation: int) -> None:
-        if not self.runs or self.state.lost_lease or self.incarnation != incarnation:
+        if not self.runs or self.state.lease.is_lost or self.incarnation != incarnation:
             return
         if not self._renews:
             return
@@ -431,19 +431,19 @@ class SimulatedAgent:
             except LeaseLost:
                 self._lease_lost(incarnation)
             else:
-                self.feed(node.Renewed(ends_s))
+                self.feed(nm.Renewed(ends_s))
             return
 
         def answered(answer: None) -> None:
             if self.incarnation == incarnation:
-                self.feed(node.Renewed(ends_s))
+                self.feed(nm.Renewed(ends_s))
 
         call(self, keep, answered, lambda error: self._lease_lost(incarnation))
 
     def _lease_lost(self, incarnation: int) -> None:
-        if self.incarnation == incarnation and not self.state.lost_lease:
+        if self.incarnation == incarnation and not self.state.lease.is_lost:
             self.note("has lost its lease")
-            self.feed(node.LeaseEnded())
+            self.feed(nm.LeaseEnded())
 
     def _campaign(self) -> None:
         incarnation = self.incarnation
@@ -455,7 +455,7 @@ class SimulatedAgent:
         def elected(term: int | None) -> None:
             if term is not None and self.incarnation == incarnation:
                 self._campaign_since = None
-                self.feed(node.Elected(term))
+                self.feed(nm.Elected(term))
 
         def tell(term: int) -> None:  # The answer to a call that has waited for the election.
             if cluster.network.can_answer(self.name):
@@ -481,7 +481,7 @@ class SimulatedAgent:
 
         def answered(answer: None) -> None:
             if self.incarnation == incarnation:
-                self.feed(node.ReportsStored(last))
+                self.feed(nm.ReportsStored(last))
 
         call(
             self,
@@ -500,7 +500,7 @@ class SimulatedAgent:
     def _on_changes(self, changes: Sequence[ch.Change]) -> None:
         for change in changes:
             self.peers.follow(change)
-            self.feed(node.Changed(change))
+            self.feed(nm.Changed(change))
 
     def _on_compacted(self) -> None:
         """Treat lost changes like a lost lease.

@@ -413,7 +413,7 @@ class GenerationModel:
         peer = self.ranks[self.plan.ranks_on(name)[0]].agent
 
         def arrive() -> None:
-            if not (agent.runs and peer.runs and peer.state.entered == self.generation):
+            if not (agent.runs and peer.runs and peer.state.plans.entered == self.generation):
                 return
             if peer.host.is_frozen or not cluster.network.can_reach(agent.name, name):
                 self.send_to_peer(agent, copy)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -74,10 +74,10 @@ class SimulatedPeers:
             answer = self.dial(peer)
             if answer == "refuses" and peer not in self._dead:
                 self._dead.add(peer)
-                agent.feed(node.PeerDied(peer))
+                agent.feed(nm.PeerDied(peer))
             elif answer == "silent" and (waited_s or peer in before):
                 # The pings of the peers are not in step, so the first silence differs in length.
                 first_s = waited_s * (1 + peer.incarnation % 3) / 2
                 self.silent_s[peer] = before[peer] + waited_s if peer in before else first_s
         if self.silent_s:
-            agent.feed(node.PeersSilent(self.silent_s, len(watched)))
+            agent.feed(nm.PeersSilent(self.silent_s, len(watched)))

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import NEEDS_RANK, ErrorInfo, Plan, Slot, StateCopy, Worker
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -93,7 +93,7 @@ class Process:
         self.computing = -1  # the generation in which it notices no broken collective
         self._in_new_process = False  # for the newest order to enter a generation
         self._has_trained = False
-        plan = agent.state.newest_plan
+        plan = agent.state.plans.newest
         members = plan.members_on(worker.node) if plan is not None else []
         self._rank_seen = next((member.rank for member in members if member.slot == slot), None)
         self._missed = -1  # the newest generation that was aborted during a restart
@@ -254,8 +254,8 @@ class Process:
         self.stage, self._has_trained = "training", True
         self.progress()
         self.say(ev.WorkerRestored(self.worker, self.generation))
-        if self.cluster.settings.reaction and not self.agent.state.script_signums:
-            self.agent.feed(node.ScriptHandles((15,)))
+        if self.cluster.settings.reaction and not self.agent.state.stop.script_signums:
+            self.agent.feed(nm.ScriptHandles((15,)))
 
     def notify(self) -> None:
         """Let the script react to the notice of a stop."""

@@ -27,9 +27,11 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node as n
+from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.state import Durable
 
-CONFIG = n.NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
+CONFIG = NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
 ERROR = ErrorInfo("RuntimeError", "train.py:3 in main")
 EXIT = ev.WorkerExited(Worker("n0", 1), -9, step=7)
 STEPPED = ev.WorkerStepped(Worker("n0", 0), 0, 1)
@@ -42,22 +44,22 @@ def plan(generation: int, *nodes: str) -> Plan:
     return Plan(generation, runs_of(members), ("h", 1), ResumePoint(ResumeKind.INITIAL, 0))
 
 
-def published(plan: Plan, answered: int = 0, inc: int = 1) -> n.Changed:
-    return n.Changed(ch.Published(plan, {"n0": (inc, answered)}, {"n0": inc}))
+def published(plan: Plan, answered: int = 0, inc: int = 1) -> nm.Changed:
+    return nm.Changed(ch.Published(plan, {"n0": (inc, answered)}, {"n0": inc}))
 
 
-def ordered(*effects: ev.Effect, term: int = 1, number: int = 1) -> n.Changed:
-    return n.Changed(ch.Ordered(term, number, effects, {"n0": 1}))
+def ordered(*effects: ev.Effect, term: int = 1, number: int = 1) -> nm.Changed:
+    return nm.Changed(ch.Ordered(term, number, effects, {"n0": 1}))
 
 
-LEFT = n.Seen(ev.WorkerInterrupted(Worker("n0", 0), 0, 5, (StateCopy(5),)))
+LEFT = nm.Seen(ev.WorkerInterrupted(Worker("n0", 0), 0, 5, (StateCopy(5),)))
 LATE = "did not stop in time"
 W0, W1, OTHER = Worker("n0", 0), Worker("n0", 1), Worker("n1", 1)
 
 
-def inventory(effect: n.NodeEffect) -> ev.NodeJoined:
+def inventory(effect: nm.NodeEffect) -> ev.NodeJoined:
     """The last report of what was sent."""
-    assert isinstance(effect, n.SendReports)
+    assert isinstance(effect, nm.SendReports)
     event = effect.reports[-1][1]
     assert isinstance(event, ev.NodeJoined)
     return event
@@ -66,11 +68,11 @@ def inventory(effect: n.NodeEffect) -> ev.NodeJoined:
 class Agent:
     def __init__(self, *, ends_s: float | None = None) -> None:
         self.state, self.now_s = n.initial(CONFIG), 0.0
-        assert self.tell(n.Opened()) == [n.ProbeLeader()]
-        assert self.tell(n.LeaderProbed()) == [n.Register()]
-        assert self.tell(n.Registered(1, ends_s)) == [n.Campaign()]
+        assert self.tell(nm.Opened()) == [nm.ProbeLeader()]
+        assert self.tell(nm.LeaderProbed()) == [nm.Register()]
+        assert self.tell(nm.Registered(1, ends_s)) == [nm.Campaign()]
 
-    def tell(self, event: n.NodeEvent) -> list[n.NodeEffect]:
+    def tell(self, event: nm.NodeEvent) -> list[nm.NodeEffect]:
         decision = n.step(self.state, event, self.now_s)
         assert decision == n.step(self.state, event, self.now_s)
         assert decision.reason
@@ -83,94 +85,94 @@ class Agent:
         members = [m for m in plan.members if m.slot.node == "n0"]
         for member in members:
             start = ev.StartWorker(member.worker, member.slot)
-            self.tell(ordered(start, number=self.state.last_order[1] + 1))
-            self.tell(n.Seen(ev.WorkerReady(member.worker)))
-        assert self.tell(published(plan, self.state.next_number)) == [
-            n.Forget(self.state.next_number),
-            n.EnterGeneration(plan),
+            self.tell(ordered(start, number=self.state.leadership.last_order[1] + 1))
+            self.tell(nm.Seen(ev.WorkerReady(member.worker)))
+        assert self.tell(published(plan, self.state.outbox.next_number)) == [
+            nm.Forget(self.state.outbox.next_number),
+            nm.EnterGeneration(plan),
         ]
 
-    def at(self, now_s: float) -> list[n.NodeEffect]:
+    def at(self, now_s: float) -> list[nm.NodeEffect]:
         self.now_s = now_s
         return self.tell(ev.TimePassed())
 
     def store(self) -> None:
         """The rendezvous takes in all that was reported."""
-        for report in self.state.outbox:
-            self.tell(n.ReportsStored(report.number))
+        for report in self.state.outbox.reports:
+            self.tell(nm.ReportsStored(report.number))
 
 
 def test_a_report_is_sent_at_once_and_again_until_it_is_stored() -> None:
     agent = Agent()
-    assert agent.tell(n.Seen(EXIT)) == [n.SendReports(((1, EXIT),))]
+    assert agent.tell(nm.Seen(EXIT)) == [nm.SendReports(((1, EXIT),))]
     assert agent.wake_s == 1.0
     assert agent.at(0.5) == []
-    assert agent.at(1.0) == [n.SendReports(((1, EXIT),))]
-    assert agent.tell(n.ReportsStored(1)) == []
+    assert agent.at(1.0) == [nm.SendReports(((1, EXIT),))]
+    assert agent.tell(nm.ReportsStored(1)) == []
     assert agent.wake_s is None
     assert agent.at(9.0) == []
 
 
 def test_reports_go_one_request_at_a_time_and_cannot_overtake() -> None:
     agent = Agent()
-    assert agent.tell(n.Seen(STEPPED)) == [n.SendReports(((1, STEPPED),))]
-    assert agent.tell(n.Seen(EXIT)) == []
-    assert agent.tell(n.ReportsStored(1)) == [n.SendReports(((2, EXIT),))]
-    assert agent.tell(n.Seen(LEFT.event)) == []
-    both = n.SendReports(((2, EXIT), (3, LEFT.event)))
+    assert agent.tell(nm.Seen(STEPPED)) == [nm.SendReports(((1, STEPPED),))]
+    assert agent.tell(nm.Seen(EXIT)) == []
+    assert agent.tell(nm.ReportsStored(1)) == [nm.SendReports(((2, EXIT),))]
+    assert agent.tell(nm.Seen(LEFT.event)) == []
+    both = nm.SendReports(((2, EXIT), (3, LEFT.event)))
     assert agent.at(1.0) == [both]  # what may be on its way still is in it, too
 
 
 def test_orders_to_a_former_life_are_none_of_this_one() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.Registered(2, 30.0))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.Registered(2, 30.0))
     start = ev.StartWorker(W0, Slot("n0", 0))
     assert agent.tell(ordered(start)) == []
     reborn = n.initial(CONFIG)  # reads the stream before it is registered
-    for order in (ordered(start), n.Changed(ch.Ordered(1, 2, (start,)))):
+    for order in (ordered(start), nm.Changed(ch.Ordered(1, 2, (start,)))):
         assert n.step(reborn, order, 0.0).effects == ()
 
 
 def test_a_report_is_kept_until_a_plan_answers_it() -> None:
     agent = Agent()
-    agent.tell(n.Seen(STEPPED))
-    agent.tell(n.Seen(EXIT))
-    agent.tell(n.ReportsStored(1))
-    agent.tell(n.ReportsStored(2))
-    assert [r.number for r in agent.state.outbox] == [1, 2]
+    agent.tell(nm.Seen(STEPPED))
+    agent.tell(nm.Seen(EXIT))
+    agent.tell(nm.ReportsStored(1))
+    agent.tell(nm.ReportsStored(2))
+    assert [r.number for r in agent.state.outbox.reports] == [1, 2]
     effects = agent.tell(published(plan(1, "n0", "n1"), 1))
-    assert effects == [n.Forget(1), n.EnterGeneration(plan(1, "n0", "n1"))]
-    assert [r.number for r in agent.state.outbox] == [2]
+    assert effects == [nm.Forget(1), nm.EnterGeneration(plan(1, "n0", "n1"))]
+    assert [r.number for r in agent.state.outbox.reports] == [2]
 
 
 def test_a_new_incarnation_tells_what_it_runs_and_what_the_node_was_asked() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))
+    agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))
     drain = ev.DrainRequested(15, node="n0")
-    agent.tell(n.Seen(drain))
-    agent.tell(n.Seen(EXIT))
-    agent.tell(n.ReportsStored(1))
-    assert agent.tell(n.LeaseEnded()) == [n.ProbeLeader()]
-    assert agent.tell(n.Seen(STEPPED)) == []  # nowhere to tell it to
-    effects = agent.tell(n.Registered(2, 30.0))
-    assert effects[0] == n.Campaign()
-    told = [event for e in effects if isinstance(e, n.SendReports) for _, event in e.reports]
+    agent.tell(nm.Seen(drain))
+    agent.tell(nm.Seen(EXIT))
+    agent.tell(nm.ReportsStored(1))
+    assert agent.tell(nm.LeaseEnded()) == [nm.ProbeLeader()]
+    assert agent.tell(nm.Seen(STEPPED)) == []  # nowhere to tell it to
+    effects = agent.tell(nm.Registered(2, 30.0))
+    assert effects[0] == nm.Campaign()
+    told = [event for e in effects if isinstance(e, nm.SendReports) for _, event in e.reports]
     assert told == [drain, ev.NodeJoined("n0", 2, 2, (), 1, committed_step=7)]
 
 
 def test_each_leader_is_told_what_the_node_runs() -> None:
     agent = Agent(ends_s=1e6)
-    first = agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))
-    assert first == [n.SendReports(((1, ev.NodeJoined("n0", 2, 1, (), 1)),))]
+    first = agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))
+    assert first == [nm.SendReports(((1, ev.NodeJoined("n0", 2, 1, (), 1)),))]
     agent.store()
-    assert agent.tell(n.Changed(ch.LeaderChanged("n1", 1))) == []
+    assert agent.tell(nm.Changed(ch.LeaderChanged("n1", 1))) == []
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.Seen(ev.WorkerJoined(W0, 0)))
-    agent.tell(n.Seen(ev.WorkerRestored(W0, 0)))
+    agent.tell(nm.Seen(ev.WorkerJoined(W0, 0)))
+    agent.tell(nm.Seen(ev.WorkerRestored(W0, 0)))
     agent.tell(ordered(ev.StartWorker(Worker("n0", 7), None), number=9))
     agent.store()
-    (effect,) = agent.tell(n.Changed(ch.LeaderChanged("n2", 2)))
+    (effect,) = agent.tell(nm.Changed(ch.LeaderChanged("n2", 2)))
     joined = inventory(effect)
     assert joined.term == 2
     assert joined.workers == (
@@ -178,9 +180,9 @@ def test_each_leader_is_told_what_the_node_runs() -> None:
         WorkerReport(Worker("n0", 7), Status.STARTING),
     )
     held = (StateCopy(5), StateCopy(4, "copy", 0))
-    agent.tell(n.Seen(ev.WorkerInterrupted(W0, 3, 5, held)))
+    agent.tell(nm.Seen(ev.WorkerInterrupted(W0, 3, 5, held)))
     agent.store()
-    (effect,) = agent.tell(n.Changed(ch.LeaderChanged("n1", 3)))
+    (effect,) = agent.tell(nm.Changed(ch.LeaderChanged("n1", 3)))
     joined = inventory(effect)
     left = WorkerReport(W0, Status.READY, Slot("n0", 0), 3, 5, (StateCopy(5, "live", 3), held[1]))
     assert joined.workers[0] == left
@@ -189,20 +191,20 @@ def test_each_leader_is_told_what_the_node_runs() -> None:
 def test_an_order_is_carried_out_once_and_only_by_those_it_concerns() -> None:
     agent = Agent()
     start = ev.StartWorker(W0, Slot("n0", 0))
-    assert agent.tell(ordered(start, ev.StartWorker(OTHER, Slot("n1", 0)))) == [n.CarryOut(start)]
+    assert agent.tell(ordered(start, ev.StartWorker(OTHER, Slot("n1", 0)))) == [nm.CarryOut(start)]
     assert agent.tell(ordered(start)) == []
     assert agent.tell(ordered(start, number=2)) == []  # it runs already
     abort = ev.AbortGeneration(0, (W0, OTHER), "why")
-    mine = n.CarryOut(ev.AbortGeneration(0, (W0,), "why"))
+    mine = nm.CarryOut(ev.AbortGeneration(0, (W0,), "why"))
     assert agent.tell(ordered(abort, number=3)) == [mine]
-    agent.tell(n.Changed(ch.LeaderChanged("n1", 5)))
+    agent.tell(nm.Changed(ch.LeaderChanged("n1", 5)))
     assert agent.tell(ordered(ev.KillWorker(W0, "why"), term=4, number=9)) == []  # deposed
 
 
 def test_without_a_lease_nothing_is_persisted() -> None:
     agent = Agent(ends_s=10.0)
     persist = ev.Persist(W0, 5)
-    assert agent.tell(ordered(persist, number=1)) == [n.CarryOut(persist)]
+    assert agent.tell(ordered(persist, number=1)) == [nm.CarryOut(persist)]
     agent.now_s = 9.0
     assert agent.tell(ordered(persist, number=2)) == []
 
@@ -210,27 +212,27 @@ def test_without_a_lease_nothing_is_persisted() -> None:
 def test_an_abort_that_comes_before_the_entry_is_answered_at_once() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.Seen(ev.WorkerInterrupted(W0, 0, 5, (StateCopy(5),))))
+    agent.tell(nm.Seen(ev.WorkerInterrupted(W0, 0, 5, (StateCopy(5),))))
     agent.store()
     agent.now_s = 8.5
     assert agent.tell(published(plan(1, "n0", "n1"))) == []
     agent.tell(ordered(ev.AbortGeneration(1, (W0,), "late"), number=5))
-    effects = agent.tell(n.Renewed(18.0))
-    assert not [e for e in effects if isinstance(e, n.EnterGeneration)]
+    effects = agent.tell(nm.Renewed(18.0))
+    assert not [e for e in effects if isinstance(e, nm.EnterGeneration)]
     left = ev.WorkerInterrupted(W0, 1, 5, (StateCopy(5, "live", 0),))
-    assert agent.state.outbox[-1].event == left
+    assert agent.state.outbox.reports[-1].event == left
 
 
 def test_each_leader_is_told_which_slots_are_not_fit() -> None:
     agent = Agent()
     bad, worse = (ev.HealthCheckFailed(Slot("n0", number), "bad") for number in (0, 1))
-    agent.tell(n.Seen(bad))
-    agent.tell(n.Seen(worse))
-    agent.tell(n.Changed(ch.LeaderChanged("n1", 5)))
-    assert [r.event for r in agent.state.outbox][-2:] == [bad, worse]
-    agent.tell(n.Seen(ev.HealthRestored(Slot("n0", 0))))
-    agent.tell(n.Changed(ch.LeaderChanged("n2", 6)))
-    told = [r.event for r in agent.state.outbox]
+    agent.tell(nm.Seen(bad))
+    agent.tell(nm.Seen(worse))
+    agent.tell(nm.Changed(ch.LeaderChanged("n1", 5)))
+    assert [r.event for r in agent.state.outbox.reports][-2:] == [bad, worse]
+    agent.tell(nm.Seen(ev.HealthRestored(Slot("n0", 0))))
+    agent.tell(nm.Changed(ch.LeaderChanged("n2", 6)))
+    told = [r.event for r in agent.state.outbox.reports]
     assert isinstance(told[-2], ev.NodeJoined) and told[-1] == worse
     assert bad not in told
 
@@ -238,13 +240,13 @@ def test_each_leader_is_told_which_slots_are_not_fit() -> None:
 def test_advice_is_told_once() -> None:
     agent = Agent()
     pace = ev.PaceMeasured(0.5)
-    assert agent.tell(n.Seen(pace)) == [n.Advise(pace)]
-    assert agent.state.outbox == ()
+    assert agent.tell(nm.Seen(pace)) == [nm.Advise(pace)]
+    assert agent.state.outbox.reports == ()
 
 
 def test_a_plan_is_entered_once() -> None:
     agent = Agent()
-    assert agent.tell(published(plan(1, "n0"))) == [n.EnterGeneration(plan(1, "n0"))]
+    assert agent.tell(published(plan(1, "n0"))) == [nm.EnterGeneration(plan(1, "n0"))]
     assert agent.tell(published(plan(1, "n0"))) == []
     assert agent.tell(published(plan(0, "n0"))) == []
     assert agent.tell(published(plan(2, "n1"))) == []  # stands by
@@ -252,44 +254,44 @@ def test_a_plan_is_entered_once() -> None:
 
 def test_leadership_comes_and_goes() -> None:
     agent = Agent()
-    assert agent.tell(n.Elected(3)) == [n.Lead(3)]
-    agent.tell(n.Changed(ch.LeaderChanged("n0", 3)))
+    assert agent.tell(nm.Elected(3)) == [nm.Lead(3)]
+    agent.tell(nm.Changed(ch.LeaderChanged("n0", 3)))
     agent.store()
-    assert agent.tell(n.Changed(ch.LeaderChanged(None, 3))) == [n.StepDown(), n.Campaign()]
-    assert agent.tell(n.Changed(ch.LeaderChanged(None, 3))) == []
+    assert agent.tell(nm.Changed(ch.LeaderChanged(None, 3))) == [nm.StepDown(), nm.Campaign()]
+    assert agent.tell(nm.Changed(ch.LeaderChanged(None, 3))) == []
 
 
 def test_alone_in_its_generation_it_stops_before_the_lease_ends() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Elected(1))
+    agent.tell(nm.Elected(1))
     agent.enter(plan(0, "n0", "n0"))
     assert agent.wake_s == 8.0
     assert agent.at(7.9) == []
-    assert agent.at(8.0) == [n.StepDown(), n.Fence(0, "the lease is ending")]
+    assert agent.at(8.0) == [nm.StepDown(), nm.Fence(0, "the lease is ending")]
     agent.tell(LEFT)
     agent.store()
-    late = n.CarryOut(ev.KillWorker(W1, LATE))
+    late = nm.CarryOut(ev.KillWorker(W1, LATE))
     assert agent.wake_s == 9.0
     assert agent.at(9.0) == [late]
     assert agent.at(9.5) == []
     assert agent.tell(published(plan(1, "n0"))) == []  # enters nothing
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.Registered(2, 60.0))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.Registered(2, 60.0))
     assert agent.tell(published(plan(2, "n0"))) == []  # meant for its former life
-    assert agent.tell(published(plan(3, "n0"), inc=2)) == [n.EnterGeneration(plan(3, "n0"))]
+    assert agent.tell(published(plan(3, "n0"), inc=2)) == [nm.EnterGeneration(plan(3, "n0"))]
 
 
 def test_among_others_it_goes_on_until_it_sees_a_fault() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Elected(1))
+    agent.tell(nm.Elected(1))
     agent.enter(plan(0, "n0", "n1"))
-    assert agent.at(8.0) == [n.StepDown()]
+    assert agent.at(8.0) == [nm.StepDown()]
     assert agent.at(300.0) == []
-    effects = agent.tell(n.Seen(EXIT))
-    assert n.Fence(0, "a fault while the lease could not be renewed") in effects
+    effects = agent.tell(nm.Seen(EXIT))
+    assert nm.Fence(0, "a fault while the lease could not be renewed") in effects
     agent.store()
     assert agent.wake_s == 305.0
-    assert agent.at(305.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    assert agent.at(305.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 
 
 def test_among_others_it_goes_on_no_longer_than_orphans_may() -> None:
@@ -297,38 +299,38 @@ def test_among_others_it_goes_on_no_longer_than_orphans_may() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
     assert agent.at(309.9) == []
-    assert agent.at(310.0) == [n.Fence(0, "without a lease for too long")]
+    assert agent.at(310.0) == [nm.Fence(0, "without a lease for too long")]
 
 
 def test_registered_anew_it_leaves_what_it_was_in() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
     agent.now_s = 11.0
-    agent.tell(n.LeaseEnded())
-    assert n.Fence(0, "registered anew") in agent.tell(n.Registered(2, 21.0))
+    agent.tell(nm.LeaseEnded())
+    assert nm.Fence(0, "registered anew") in agent.tell(nm.Registered(2, 21.0))
     agent.tell(LEFT)
     agent.store()
-    assert agent.at(16.0) == [] and not agent.state.fenced
+    assert agent.at(16.0) == [] and not agent.state.lease.fenced
 
 
 def test_a_renewal_moves_the_end_and_a_late_one_unfences() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
     agent.now_s = 5.0
-    agent.tell(n.Renewed(15.0))
+    agent.tell(nm.Renewed(15.0))
     assert agent.wake_s == 13.0
-    assert agent.at(13.0) == [n.Fence(0, "the lease is ending")]
+    assert agent.at(13.0) == [nm.Fence(0, "the lease is ending")]
     agent.tell(LEFT)
     agent.store()
     agent.now_s = 14.0
-    assert agent.tell(n.Renewed(23.0)) == [n.Campaign()]
-    assert agent.tell(published(plan(1, "n0"))) == [n.EnterGeneration(plan(1, "n0"))]
+    assert agent.tell(nm.Renewed(23.0)) == [nm.Campaign()]
+    assert agent.tell(published(plan(1, "n0"))) == [nm.EnterGeneration(plan(1, "n0"))]
 
 
 def test_elected_without_a_lease_it_does_not_lead() -> None:
     agent = Agent(ends_s=10.0)
     agent.now_s = 9.0
-    assert n.Lead(1) not in agent.tell(n.Elected(1))
+    assert nm.Lead(1) not in agent.tell(nm.Elected(1))
 
 
 def test_a_lease_without_end_is_never_fenced() -> None:
@@ -339,14 +341,14 @@ def test_a_lease_without_end_is_never_fenced() -> None:
 
 def test_after_the_end_nothing_is_done() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Changed(ch.Closed("over", Outcome.DONE)))
-    assert agent.tell(n.Seen(EXIT)) == [] and agent.wake_s is None
+    agent.tell(nm.Changed(ch.Closed("over", Outcome.DONE)))
+    assert agent.tell(nm.Seen(EXIT)) == [] and agent.wake_s is None
 
 
 @pytest.mark.parametrize("config", [{"num_slots": 0}, {"repeat_s": 0.0}, {"fence_margin_s": -1.0}])
 def test_a_config_out_of_range_is_refused(config: dict[str, float]) -> None:
     with pytest.raises(ConfigError):
-        n.initial(n.NodeConfig(**{"node": "n0", "num_slots": 1, **config}))  # type: ignore[arg-type]
+        n.initial(NodeConfig(**{"node": "n0", "num_slots": 1, **config}))  # type: ignore[arg-type]
 
 
 # ---------------------------------------------------------------- found by the simulator
@@ -357,18 +359,18 @@ def test_who_was_frozen_beyond_the_lease_is_given_the_time_to_come_out() -> None
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
     agent.store()
-    assert agent.at(24.0) == [n.Fence(0, "the lease is ending")]
+    assert agent.at(24.0) == [nm.Fence(0, "the lease is ending")]
     assert agent.wake_s == 24.0 + CONFIG.interrupt_timeout_s
     assert agent.at(28.9) == []
-    assert agent.at(29.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    assert agent.at(29.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 
 
 def test_a_fence_just_before_the_deadline_of_its_kills_keeps_it() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
     agent.store()
-    assert agent.at(8.9) == [n.Fence(0, "the lease is ending")]
-    assert agent.at(9.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    assert agent.at(8.9) == [nm.Fence(0, "the lease is ending")]
+    assert agent.at(9.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 
 
 def test_the_newest_generation_is_fenced() -> None:
@@ -376,14 +378,14 @@ def test_the_newest_generation_is_fenced() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
     agent.tell(ordered(ev.StartWorker(Worker("n0", 2), Slot("n0", 1)), number=5))
-    agent.tell(n.Seen(ev.WorkerReady(Worker("n0", 2))))
+    agent.tell(nm.Seen(ev.WorkerReady(Worker("n0", 2))))
     newer = replace(plan(1, "n0"), runs=(RankRun("n0", 1, 2, 1),))
     agent.tell(published(newer))
     agent.store()
-    inside = {worker: known.generation for worker, known in agent.state.workers.items()}
+    inside = {worker: known.generation for worker, known in agent.state.inventory.workers.items()}
     assert inside == {W0: 0, Worker("n0", 2): 1}
-    assert agent.at(8.0) == [n.Fence(1, "the lease is ending")]
-    late = [n.CarryOut(ev.KillWorker(worker, LATE)) for worker in (W0, Worker("n0", 2))]
+    assert agent.at(8.0) == [nm.Fence(1, "the lease is ending")]
+    late = [nm.CarryOut(ev.KillWorker(worker, LATE)) for worker in (W0, Worker("n0", 2))]
     assert agent.at(9.0) == late
 
 
@@ -397,13 +399,13 @@ def test_orders_that_come_while_the_lease_ends_wait_for_its_renewal() -> None:
     agent.store()
     agent.now_s = 8.5
     order = ordered(KILL, PERSIST, SCAN, START, ev.DumpStacks((W0,)), number=5)
-    assert agent.tell(order) == [n.CarryOut(ev.DumpStacks((W0,)))]
+    assert agent.tell(order) == [nm.CarryOut(ev.DumpStacks((W0,)))]
     assert agent.tell(order) == []
-    effects = agent.tell(n.Renewed(18.0))
-    late = [n.CarryOut(KILL), n.CarryOut(PERSIST), n.CarryOut(SCAN), n.CarryOut(START)]
-    assert effects == [n.Campaign(), *late]
-    assert Worker("n0", 9) in agent.state.workers
-    assert agent.tell(n.Renewed(19.0)) == []  # once
+    effects = agent.tell(nm.Renewed(18.0))
+    late = [nm.CarryOut(KILL), nm.CarryOut(PERSIST), nm.CarryOut(SCAN), nm.CarryOut(START)]
+    assert effects == [nm.Campaign(), *late]
+    assert Worker("n0", 9) in agent.state.inventory.workers
+    assert agent.tell(nm.Renewed(19.0)) == []  # once
 
 
 @pytest.mark.parametrize("lost", [False, True])
@@ -412,21 +414,22 @@ def test_orders_that_come_after_the_lease_has_ended_are_never_carried_out(lost: 
     leads now asks for what it runs, and decides anew. A kill would hit the only copy."""
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
-    assert n.Fence(0, "the lease is ending") in agent.at(8.0)
+    assert nm.Fence(0, "the lease is ending") in agent.at(8.0)
     agent.tell(LEFT)
     agent.store()
     agent.now_s = 300.0
     if lost:
-        agent.tell(n.LeaseEnded())
+        agent.tell(nm.LeaseEnded())
     assert agent.tell(ordered(KILL, START, PERSIST, number=5)) == []
     if not lost:
-        gone = agent.tell(n.Changed(ch.NodeGone("n0", 1)))
-        assert n.ProbeLeader() in gone
-    effects = agent.tell(n.Registered(2, 330.0))
-    assert not [effect for effect in effects if isinstance(effect, n.CarryOut)]
-    effects = agent.tell(n.Renewed(340.0))
-    assert not [effect for effect in effects if isinstance(effect, n.CarryOut)]
-    assert W0 in agent.state.workers and Worker("n0", 9) not in agent.state.workers
+        gone = agent.tell(nm.Changed(ch.NodeGone("n0", 1)))
+        assert nm.ProbeLeader() in gone
+    effects = agent.tell(nm.Registered(2, 330.0))
+    assert not [effect for effect in effects if isinstance(effect, nm.CarryOut)]
+    effects = agent.tell(nm.Renewed(340.0))
+    assert not [effect for effect in effects if isinstance(effect, nm.CarryOut)]
+    workers = agent.state.inventory.workers
+    assert W0 in workers and Worker("n0", 9) not in workers
 
 
 def test_an_abort_needs_no_lease() -> None:
@@ -434,41 +437,41 @@ def test_an_abort_needs_no_lease() -> None:
     agent.enter(plan(0, "n0", "n1"))
     agent.now_s = 50.0
     abort = ev.AbortGeneration(0, (W0,), "why")
-    assert n.CarryOut(abort) in agent.tell(ordered(abort, number=5))
+    assert nm.CarryOut(abort) in agent.tell(ordered(abort, number=5))
 
 
 def test_a_term_is_led_once() -> None:
     agent = Agent(ends_s=10.0)
-    assert n.Lead(3) in agent.tell(n.Elected(3))
-    assert agent.tell(n.Elected(3)) == []
-    agent.tell(n.Changed(ch.LeaderChanged("n0", 3)))
-    assert n.StepDown() in agent.at(8.0)
-    agent.tell(n.Renewed(20.0))
-    agent.tell(n.Changed(ch.LeaderChanged(None, 4)))
-    assert agent.tell(n.Elected(3)) == [n.Campaign()]
+    assert nm.Lead(3) in agent.tell(nm.Elected(3))
+    assert agent.tell(nm.Elected(3)) == []
+    agent.tell(nm.Changed(ch.LeaderChanged("n0", 3)))
+    assert nm.StepDown() in agent.at(8.0)
+    agent.tell(nm.Renewed(20.0))
+    agent.tell(nm.Changed(ch.LeaderChanged(None, 4)))
+    assert agent.tell(nm.Elected(3)) == [nm.Campaign()]
 
 
 def test_the_end_of_its_own_lease_in_the_stream_is_its_end() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Elected(1))
-    assert agent.tell(n.Changed(ch.NodeGone("n1", 1))) == []
-    assert agent.tell(n.Changed(ch.NodeGone("n0", 7))) == []  # of another incarnation
-    assert agent.tell(n.Changed(ch.NodeGone("n0", 1))) == [n.StepDown(), n.ProbeLeader()]
-    assert agent.tell(n.LeaseEnded()) == []  # it knows
-    assert agent.tell(n.Renewed(99.0)) == []  # an answer that comes too late
+    agent.tell(nm.Elected(1))
+    assert agent.tell(nm.Changed(ch.NodeGone("n1", 1))) == []
+    assert agent.tell(nm.Changed(ch.NodeGone("n0", 7))) == []  # of another incarnation
+    assert agent.tell(nm.Changed(ch.NodeGone("n0", 1))) == [nm.StepDown(), nm.ProbeLeader()]
+    assert agent.tell(nm.LeaseEnded()) == []  # it knows
+    assert agent.tell(nm.Renewed(99.0)) == []  # an answer that comes too late
 
 
 def test_an_inventory_has_what_is_on_disk_and_whether_the_script_is_managed() -> None:
     agent = Agent(ends_s=1e6)
     agent.tell(ordered(ev.StartWorker(W0, Slot("n0", 0))))
-    first = inventory(agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))[-1])
+    first = inventory(agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))[-1])
     assert (first.persisted_step, first.managed) == (None, False)
     agent.store()
-    agent.tell(n.Seen(ev.WorkerReady(W0, 20)))
-    agent.tell(n.Seen(ev.Persisted(W0, 40)))
-    agent.tell(n.Seen(ev.WorkerExited(W0, -9, 35, persisted_step=30)))
+    agent.tell(nm.Seen(ev.WorkerReady(W0, 20)))
+    agent.tell(nm.Seen(ev.Persisted(W0, 40)))
+    agent.tell(nm.Seen(ev.WorkerExited(W0, -9, 35, persisted_step=30)))
     agent.store()
-    second = inventory(agent.tell(n.Changed(ch.LeaderChanged("n0", 2)))[-1])
+    second = inventory(agent.tell(nm.Changed(ch.LeaderChanged("n0", 2)))[-1])
     assert (second.persisted_step, second.managed, second.workers) == (40, True, ())
 
 
@@ -476,15 +479,15 @@ def test_a_member_that_stands_by_without_a_lease_enters_when_it_has_one_again() 
     agent = Agent(ends_s=10.0)
     agent.now_s = 8.5
     assert agent.tell(published(plan(0, "n0", "n1"))) == []
-    effects = agent.tell(n.Renewed(18.0))
-    assert effects == [n.Campaign(), n.EnterGeneration(plan(0, "n0", "n1"))]
+    effects = agent.tell(nm.Renewed(18.0))
+    assert effects == [nm.Campaign(), nm.EnterGeneration(plan(0, "n0", "n1"))]
 
 
 def test_the_end_of_the_job_is_told_once() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
-    closed = n.Changed(ch.Closed("over", Outcome.DRAINED))
-    assert agent.tell(closed) == [n.End("over", Outcome.DRAINED)]
+    closed = nm.Changed(ch.Closed("over", Outcome.DRAINED))
+    assert agent.tell(closed) == [nm.End("over", Outcome.DRAINED)]
     assert agent.tell(closed) == [] and agent.at(8.0) == []
     assert agent.tell(ordered(KILL, number=9)) == []
 
@@ -494,11 +497,11 @@ def test_a_plan_for_its_former_life_is_not_entered() -> None:
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0"))
     agent.tell(LEFT)
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.Registered(2, 60.0))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.Registered(2, 60.0))
     agent.store()
     assert agent.tell(published(plan(1, "n0"), inc=1)) == []
-    assert agent.tell(published(plan(2, "n0"), inc=2)) == [n.EnterGeneration(plan(2, "n0"))]
+    assert agent.tell(published(plan(2, "n0"), inc=2)) == [nm.EnterGeneration(plan(2, "n0"))]
 
 
 @pytest.mark.parametrize("nodes", [("n0",), ("n1",)])
@@ -507,66 +510,66 @@ def test_a_newer_plan_ends_the_generation_before_it(nodes: tuple[str, ...]) -> N
     agent = Agent()
     agent.enter(plan(0, "n0", "n1"))
     effects = agent.tell(published(plan(1, *nodes)))
-    assert effects[0] == n.Fence(0, "a newer generation has begun")
-    assert agent.state.workers[W0].generation == 0  # it has not entered anything
-    assert agent.at(5.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    assert effects[0] == nm.Fence(0, "a newer generation has begun")
+    assert agent.state.inventory.workers[W0].generation == 0  # it has not entered anything
+    assert agent.at(5.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 
 
 def test_who_stays_in_an_older_generation_is_killed_whatever_others_enter() -> None:
     agent = Agent(ends_s=100.0)
     agent.enter(plan(0, "n0", "n0"))
     agent.now_s = 1.0
-    agent.tell(n.LeaseEnded())
-    assert n.Fence(0, "registered anew") in agent.tell(n.Registered(2, 100.0))
+    agent.tell(nm.LeaseEnded())
+    assert nm.Fence(0, "registered anew") in agent.tell(nm.Registered(2, 100.0))
     agent.tell(LEFT)
     agent.store()
     agent.tell(published(plan(1, "n0"), inc=2))
-    assert agent.state.workers[W0].generation == 1
-    assert agent.at(6.0) == [n.CarryOut(ev.KillWorker(W1, LATE))]
+    assert agent.state.inventory.workers[W0].generation == 1
+    assert agent.at(6.0) == [nm.CarryOut(ev.KillWorker(W1, LATE))]
 
 
 def test_what_a_plan_answers_is_of_one_incarnation() -> None:
     """Numbers begin anew with an agent: those of a former life answer nothing of this one."""
     agent = Agent()
-    agent.tell(n.Seen(STEPPED))
+    agent.tell(nm.Seen(STEPPED))
     answered = {"n0": (9, 40)}
-    agent.tell(n.Changed(ch.Published(plan(1, "n1"), answered, {"n1": 2})))
-    assert [report.number for report in agent.state.outbox] == [1]
+    agent.tell(nm.Changed(ch.Published(plan(1, "n1"), answered, {"n1": 2})))
+    assert [report.number for report in agent.state.outbox.reports] == [1]
 
 
 def test_deferred_orders_end_with_the_term_that_gave_them() -> None:
     """The next leader is told what runs here, and decides from that."""
     agent = Agent(ends_s=10.0)
-    agent.tell(n.Changed(ch.LeaderChanged("n1", 1)))
+    agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))
     agent.now_s = 8.5
     agent.tell(ordered(ev.StartWorker(W0, Slot("n0", 0))))
-    agent.tell(n.Changed(ch.LeaderChanged("n2", 2)))
-    effects = agent.tell(n.Renewed(20.0))
-    assert not [effect for effect in effects if isinstance(effect, n.CarryOut)]
+    agent.tell(nm.Changed(ch.LeaderChanged("n2", 2)))
+    effects = agent.tell(nm.Renewed(20.0))
+    assert not [effect for effect in effects if isinstance(effect, nm.CarryOut)]
 
 
 def test_long_steps_have_longer_to_come_out() -> None:
     agent = Agent(ends_s=100.0)
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.Seen(ev.PaceMeasured(30.0)))
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.Registered(2, 100.0))
+    agent.tell(nm.Seen(ev.PaceMeasured(30.0)))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.Registered(2, 100.0))
     agent.store()
     assert agent.at(89.0) == []
-    agent.tell(n.Renewed(200.0))
-    assert agent.at(90.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    agent.tell(nm.Renewed(200.0))
+    assert agent.at(90.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
 
 
 def test_who_does_not_end_after_a_kill_is_reported() -> None:
     """Nobody watches it any more, and a leader would take it for one that restores."""
     agent = Agent(ends_s=100.0)
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.Registered(2, 100.0))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.Registered(2, 100.0))
     agent.store()
-    assert agent.at(5.0) == [n.CarryOut(ev.KillWorker(W0, LATE))]
+    assert agent.at(5.0) == [nm.CarryOut(ev.KillWorker(W0, LATE))]
     (effect,) = agent.at(10.0)
-    assert isinstance(effect, n.SendReports)
+    assert isinstance(effect, nm.SendReports)
     hung = effect.reports[-1][1]
     assert isinstance(hung, ev.WorkersHung)
     assert (hung.generation, hung.workers) == (0, (W0,))
@@ -575,8 +578,8 @@ def test_who_does_not_end_after_a_kill_is_reported() -> None:
 
 
 def test_without_a_rendezvous_nobody_waits_for_ever() -> None:
-    config = n.NodeConfig("n0", 1, give_up_s=60.0)
-    state = n.step(n.initial(config), n.Registered(1, 10.0), 0.0).state
+    config = NodeConfig("n0", 1, give_up_s=60.0)
+    state = n.step(n.initial(config), nm.Registered(1, 10.0), 0.0).state
     decision = n.step(state, ev.TimePassed(), 8.0)
     assert not decision.effects and decision.wake_s is not None
     state = decision.state
@@ -587,7 +590,7 @@ def test_without_a_rendezvous_nobody_waits_for_ever() -> None:
         decision = n.step(state, ev.TimePassed(), decision.wake_s)
         state = decision.state
     assert times[-1] == 68.0  # from the moment on that the lease began to end
-    (end,) = [effect for effect in decision.effects if isinstance(effect, n.End)]
+    (end,) = [effect for effect in decision.effects if isinstance(effect, nm.End)]
     assert end.outcome is Outcome.NODE_LOST and "cannot be reached" in end.reason
 
 
@@ -598,10 +601,10 @@ def test_as_long_as_its_generation_goes_on_a_node_gives_nothing_up() -> None:
     agent.now_s = 100.0
     assert agent.tell(ev.TimePassed()) == []
     assert not agent.state.closed
-    effects = agent.tell(n.Seen(ev.WorkerFailed(W0, 0, 5, ERROR, True, (StateCopy(5),))))
-    assert not any(isinstance(effect, n.End) for effect in effects)
+    effects = agent.tell(nm.Seen(ev.WorkerFailed(W0, 0, 5, ERROR, True, (StateCopy(5),))))
+    assert not any(isinstance(effect, nm.End) for effect in effects)
     agent.now_s = 160.0
-    assert any(isinstance(effect, n.End) for effect in agent.tell(ev.TimePassed()))
+    assert any(isinstance(effect, nm.End) for effect in agent.tell(ev.TimePassed()))
 
 
 def asked_to_stop(*, ends_s: float = 10.0) -> Agent:
@@ -610,55 +613,57 @@ def asked_to_stop(*, ends_s: float = 10.0) -> Agent:
     agent.state = replace(agent.state, config=replace(CONFIG, grace_s=30.0, persists=True))
     agent.enter(plan(0, "n0", "n1"))
     agent.now_s = 20.0
-    agent.tell(n.Seen(ev.DrainRequested(15)))
+    agent.tell(nm.Seen(ev.DrainRequested(15)))
     return agent
 
 
-def ends(effects: list[n.NodeEffect]) -> list[n.End]:
-    return [effect for effect in effects if isinstance(effect, n.End)]
+def ends(effects: list[nm.NodeEffect]) -> list[nm.End]:
+    return [effect for effect in effects if isinstance(effect, nm.End)]
 
 
 def test_asked_to_stop_without_a_lease_it_waits_for_one_and_then_ends() -> None:
     agent = asked_to_stop()
     agent.at(34.9)
-    assert not agent.state.fenced and agent.wake_s == 35.0
-    back = n.step(n.step(agent.state, n.LeaseEnded(), 34.9).state, n.Registered(2, 60.0), 34.9)
-    assert any(isinstance(effect, n.SendReports) for effect in back.effects)  # the leader decides
-    assert n.Fence(0, "asked to stop by signal 15") in agent.at(35.0)
+    assert not agent.state.lease.fenced and agent.wake_s == 35.0
+    back = n.step(n.step(agent.state, nm.LeaseEnded(), 34.9).state, nm.Registered(2, 60.0), 34.9)
+    assert any(isinstance(effect, nm.SendReports) for effect in back.effects)  # the leader decides
+    assert nm.Fence(0, "asked to stop by signal 15") in agent.at(35.0)
     effects = agent.tell(LEFT)
     (end,) = ends(effects)
     assert (end.outcome, end.signum) == (Outcome.NOT_SAVED, 15)
     assert "is not written to disk" in end.reason
-    assert not any(isinstance(e, n.CarryOut) for e in effects), "without a lease nothing is written"
+    assert not any(isinstance(e, nm.CarryOut) for e in effects), (
+        "without a lease nothing is written"
+    )
 
 
-def outcome_after(*events: n.NodeEvent) -> Outcome | None:
+def outcome_after(*events: nm.NodeEvent) -> Outcome | None:
     """Return how a node with a checkpoint directory ends at a second signal after these events."""
     agent = asked_to_stop()
-    for event in (*events, n.Signalled(15)):
+    for event in (*events, nm.Signalled(15)):
         agent.tell(event)
     agent.now_s += 1.0
-    (end,) = ends(agent.tell(n.Signalled(15)))
+    (end,) = ends(agent.tell(nm.Signalled(15)))
     return end.outcome
 
 
 def test_a_node_claims_only_a_step_that_it_knows_to_be_on_disk() -> None:
     left = ev.WorkerInterrupted(W0, 0, 5, (StateCopy(5),), persisted_step=8)
-    assert outcome_after(n.Seen(left)) is Outcome.DRAINED
+    assert outcome_after(nm.Seen(left)) is Outcome.DRAINED
     # A rank that trains may be far ahead of the only step that it has reported.
     trains = (ev.WorkerRestored(W0, 0), STEPPED, ev.WorkerReady(W1, persisted_step=8))
-    assert outcome_after(*map(n.Seen, trains)) is Outcome.NOT_SAVED
+    assert outcome_after(*map(nm.Seen, trains)) is Outcome.NOT_SAVED
     # Workers still remember a checkpoint that has proved damaged, here or on another node.
     error = replace(ERROR, checkpoint=BadCheckpoint(8, "damaged", is_damaged=True))
     failed = ev.WorkerFailed(W0, 0, 5, error, False, (StateCopy(5),), 8)
-    assert outcome_after(n.Seen(failed)) is Outcome.NOT_SAVED
+    assert outcome_after(nm.Seen(failed)) is Outcome.NOT_SAVED
     elsewhere = ch.Published(plan(1, "n1"), archive=Durable(doubted_step=8))
-    assert outcome_after(n.Seen(left), n.Changed(elsewhere)) is Outcome.NOT_SAVED
+    assert outcome_after(nm.Seen(left), nm.Changed(elsewhere)) is Outcome.NOT_SAVED
 
 
 def test_who_does_not_leave_its_generation_is_over_with_the_grace_period() -> None:
     agent = asked_to_stop()
-    effects: list[n.NodeEffect] = []
+    effects: list[nm.NodeEffect] = []
     while not agent.state.closed:
         assert agent.wake_s is not None
         effects = agent.at(agent.wake_s)
@@ -671,19 +676,19 @@ def test_with_a_lease_the_leader_is_asked_if_it_can_be(is_heard: bool) -> None:
     if is_heard:
         agent.store()
     agent.at(34.9)
-    assert not agent.state.fenced
+    assert not agent.state.lease.fenced
     agent.at(35.0)
-    assert agent.state.fenced is not is_heard
+    assert agent.state.lease.fenced is not is_heard
 
 
 def test_a_script_without_a_train_function_gets_the_signal_itself() -> None:
     agent = Agent(ends_s=10.0)
     agent.tell(ordered(ev.StartWorker(W0, Slot("n0", 0))))
     agent.now_s = 20.0
-    agent.tell(n.Seen(ev.DrainRequested(15)))
-    signalled = n.CarryOut(ev.TerminateWorker(W0, 15))
+    agent.tell(nm.Seen(ev.DrainRequested(15)))
+    signalled = nm.CarryOut(ev.TerminateWorker(W0, 15))
     assert [signalled in agent.at(now_s) for now_s in (34.9, 35.0, 36.0)] == [False, True, False]
-    (end,) = ends(agent.tell(n.Seen(ev.WorkerExited(W0, -15))))
+    (end,) = ends(agent.tell(nm.Seen(ev.WorkerExited(W0, -15))))
     assert end.outcome is Outcome.SIGNALLED
 
 
@@ -694,75 +699,75 @@ def newcomer() -> Agent:
     """An agent that has sent its first request to register."""
     agent = Agent()
     agent.state = n.initial(CONFIG)
-    agent.tell(n.Opened())
-    agent.tell(n.LeaderProbed())
+    agent.tell(nm.Opened())
+    agent.tell(nm.LeaderProbed())
     return agent
 
 
-def refuse(agent: Agent, answer: n.NodeEvent, until_s: float) -> list[n.NodeEffect]:
+def refuse(agent: Agent, answer: nm.NodeEvent, until_s: float) -> list[nm.NodeEffect]:
     """Give this answer to each request to register, and return the other effects."""
     effects = agent.tell(answer)
     while not agent.state.closed and agent.now_s < until_s:
-        assert n.ProbeLeader() in agent.at(agent.now_s + n.RETRY_S)
-        assert agent.tell(n.LeaderProbed()) == [n.Register()]
+        assert nm.ProbeLeader() in agent.at(agent.now_s + n.RETRY_S)
+        assert agent.tell(nm.LeaderProbed()) == [nm.Register()]
         effects += agent.tell(answer)
     return effects
 
 
 def test_a_name_that_stays_taken_for_longer_than_a_lease_ends_only_this_node() -> None:
     agent = newcomer()
-    said, end = refuse(agent, n.NameRefused("taken", 7), 100.0)
-    assert said == n.Say("taken; waiting until its lease ends, because it may be dead")
-    assert isinstance(end, n.End) and end.outcome is Outcome.NODE_LOST
+    said, end = refuse(agent, nm.NameRefused("taken", 7), 100.0)
+    assert said == nm.Say("taken; waiting until its lease ends, because it may be dead")
+    assert isinstance(end, nm.End) and end.outcome is Outcome.NODE_LOST
     assert agent.now_s == CONFIG.ttl_s + n.NAME_MARGIN_S + n.RETRY_S
 
 
 def test_a_refusal_that_is_read_late_proves_nothing() -> None:
     agent = newcomer()
-    agent.tell(n.NameRefused("taken", 7))
+    agent.tell(nm.NameRefused("taken", 7))
     agent.at(0.5)
-    agent.tell(n.LeaderProbed())
+    agent.tell(nm.LeaderProbed())
     agent.now_s = 70.0  # the machine was suspended
-    assert agent.tell(n.NameRefused("taken", 7)) == []
+    assert agent.tell(nm.NameRefused("taken", 7)) == []
 
 
 def test_a_node_waits_for_its_own_old_lease_however_long_it_lasts() -> None:
     agent = Agent(ends_s=10.0)
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.LeaderProbed())
-    assert not ends(refuse(agent, n.NameRefused("taken", 1), 30.0))
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.LeaderProbed())
+    assert not ends(refuse(agent, nm.NameRefused("taken", 1), 30.0))
 
 
 def test_only_a_node_that_has_never_registered_gives_the_rendezvous_up() -> None:
-    silence, mistake = n.RendezvousFailed("no answer"), n.RendezvousFailed("wrong password", True)
+    silence, mistake = nm.RendezvousFailed("no answer"), nm.RendezvousFailed("wrong password", True)
     agent = newcomer()
     (end,) = ends(refuse(agent, silence, 100.0))
     assert end.reason.startswith("no rendezvous after 60 s: no answer") and agent.now_s == 60.5
     assert end.outcome is Outcome.NODE_LOST, "the other nodes may train"
-    assert newcomer().tell(mistake) == [n.End("wrong password", Outcome.MISCONFIGURED)]
+    assert newcomer().tell(mistake) == [nm.End("wrong password", Outcome.MISCONFIGURED)]
     agent = Agent(ends_s=10.0)
-    agent.tell(n.LeaseEnded())
-    agent.tell(n.LeaderProbed())
-    assert refuse(agent, mistake, 100.0) == [n.Say("wrong password")]
+    agent.tell(nm.LeaseEnded())
+    agent.tell(nm.LeaderProbed())
+    assert refuse(agent, mistake, 100.0) == [nm.Say("wrong password")]
 
 
 def test_a_failed_watch_starts_no_second_attempt_to_register() -> None:
     agent = newcomer()
-    agent.tell(n.RendezvousFailed("no answer", answers_register=False))
+    agent.tell(nm.RendezvousFailed("no answer", answers_register=False))
     assert agent.at(5.0) == []
 
 
 def test_signals_limit_the_last_upload_even_after_the_end() -> None:
     agent = Agent()
-    agent.tell(n.Changed(ch.Closed("over", Outcome.DONE)))
-    assert agent.tell(n.Signalled(15)) == [n.LimitCheckpoints(CONFIG.grace_s)]
+    agent.tell(nm.Changed(ch.Closed("over", Outcome.DONE)))
+    assert agent.tell(nm.Signalled(15)) == [nm.LimitCheckpoints(CONFIG.grace_s)]
     agent.now_s = 1.0
-    assert agent.tell(n.Signalled(15)) == [n.LimitCheckpoints(0.0)]
+    assert agent.tell(nm.Signalled(15)) == [nm.LimitCheckpoints(0.0)]
 
 
 def test_an_unfit_node_waits_before_the_start_only_if_it_has_peers() -> None:
-    unfit = n.Unfit("hot")
-    end = n.End("this node should not train: hot", Outcome.UNFIT)
+    unfit = nm.Unfit("hot")
+    end = nm.End("this node should not train: hot", Outcome.UNFIT)
     assert n.step(n.initial(replace(CONFIG, has_peers=False)), unfit, 0.0).effects == (end,)
     state = n.step(n.initial(replace(CONFIG, give_up_s=60.0)), unfit, 0.0).state
     assert [n.step(state, unfit, now_s).effects for now_s in (60.0, 61.0)] == [(), (end,)]
@@ -772,10 +777,10 @@ def test_a_writer_that_continues_now_and_then_is_not_killed() -> None:
     agent = Agent()
     agent.enter(plan(0, "n0", "n1"))
     agent.tell(ordered(PERSIST, number=5))
-    assert agent.at(n.PROBE_S) == [n.ProbeWriters((W0,))]
-    stopped = [n.WritersProbed((W0,))] * n.NUM_FROZEN_PROBES
-    assert not any(map(agent.tell, [*stopped, n.WritersProbed(()), *stopped]))
-    agent.tell(n.Seen(ev.Persisted(W0, 5)))
+    assert agent.at(n.PROBE_S) == [nm.ProbeWriters((W0,))]
+    stopped = [nm.WritersProbed((W0,))] * n.NUM_FROZEN_PROBES
+    assert not any(map(agent.tell, [*stopped, nm.WritersProbed(()), *stopped]))
+    agent.tell(nm.Seen(ev.Persisted(W0, 5)))
     assert agent.tell(stopped[0]) == [] and not agent.state.writers
 
 
@@ -785,18 +790,18 @@ def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation(
     agent.enter(plan(0, "n0"))
     agent.tell(LEFT)
     agent.tell(published(plan(1, "n0")))
-    outbox = agent.state.outbox
-    agent.tell(n.Restarting(W0, 0))  # the fence of an older generation does not end this one
-    assert agent.state.outbox == outbox
-    agent.tell(n.Restarting(W0, 1))
+    outbox = agent.state.outbox.reports
+    agent.tell(nm.Restarting(W0, 0))  # the fence of an older generation does not end this one
+    assert agent.state.outbox.reports == outbox
+    agent.tell(nm.Restarting(W0, 1))
     left = ev.WorkerInterrupted(W0, 1, 5, (StateCopy(5, "live", 0),))
-    assert agent.state.outbox[-1].event == left
+    assert agent.state.outbox.reports[-1].event == left
     agent.tell(published(plan(2, "n0")))
-    agent.tell(n.Seen(left))
-    assert n.Fence(2, "the lease is ending") in agent.at(8.0)
+    agent.tell(nm.Seen(left))
+    assert nm.Fence(2, "the lease is ending") in agent.at(8.0)
 
 
-def recover(num_nodes: int, num_slots: int) -> list[n.SendReports]:
+def recover(num_nodes: int, num_slots: int) -> list[nm.SendReports]:
     """Return what a node writes in a recovery if its ranks report one after the other, 0.1 ms
     apart, and the rendezvous answers at once."""
     runs = tuple(RankRun(f"n{i}", 0, i * num_slots, num_slots) for i in range(num_nodes))
@@ -809,13 +814,13 @@ def recover(num_nodes: int, num_slots: int) -> list[n.SendReports]:
     def report(events: Iterable[ev.Event]) -> None:
         for event in events:
             agent.now_s += 1e-4
-            for effect in agent.tell(n.Seen(event)):
-                assert isinstance(effect, n.SendReports)
+            for effect in agent.tell(nm.Seen(event)):
+                assert isinstance(effect, nm.SendReports)
                 writes.append(effect)
-                agent.tell(n.ReportsStored(effect.reports[-1][0]))
+                agent.tell(nm.ReportsStored(effect.reports[-1][0]))
 
     report(ev.WorkerInterrupted(worker, 0, 5, (StateCopy(5),)) for worker in workers)
-    agent.tell(published(replace(first, generation=1), agent.state.next_number - 1))
+    agent.tell(published(replace(first, generation=1), agent.state.outbox.next_number - 1))
     report(ev.WorkerJoined(worker, 1) for worker in workers)
     report(ev.WorkerRestored(worker, 1) for worker in workers)
     report(ev.WorkerStepped(worker, 1, 6) for worker in workers)
@@ -830,7 +835,7 @@ def test_the_writes_of_a_recovery_grow_only_with_the_nodes(num_nodes: int, num_s
 
 def test_a_report_waits_only_a_moment_for_other_ranks_and_a_fault_not_at_all() -> None:
     runs = (RankRun("n0", 0, 0, 2), *(RankRun(f"n{i}", 0, 2 * i, 2) for i in range(1, 1001)))
-    for ends_wait in (ev.TimePassed(), n.Seen(ev.WorkersHung(0, (W1,), 5, 0.0))):
+    for ends_wait in (ev.TimePassed(), nm.Seen(ev.WorkersHung(0, (W1,), 5, 0.0))):
         agent = Agent()
         agent.enter(replace(plan(0, "n0"), runs=runs))
         agent.store()
@@ -838,7 +843,7 @@ def test_a_report_waits_only_a_moment_for_other_ranks_and_a_fault_not_at_all() -
         assert agent.wake_s == pytest.approx(0.1)
         agent.now_s = 0.11 if isinstance(ends_wait, ev.TimePassed) else 0.06
         (write,) = agent.tell(ends_wait)
-        assert isinstance(write, n.SendReports) and write.reports[0][1] == LEFT.event
+        assert isinstance(write, nm.SendReports) and write.reports[0][1] == LEFT.event
 
 
 # ---------------------------------------------------------------- a script that reacts to a stop
@@ -848,15 +853,15 @@ def notified() -> Agent:
     """Return an agent with two ranks that has told its script of SIGTERM at 100 s."""
     agent = Agent()
     agent.enter(plan(0, "n0", "n0", "n1"))
-    agent.tell(n.ScriptHandles((15,)))
+    agent.tell(nm.ScriptHandles((15,)))
     agent.now_s = 100.0
-    assert n.NotifyScript((W0, W1), 15) in agent.tell(n.Signalled(15))
-    assert agent.tell(n.Seen(ev.DrainRequested(15))) == [], "a rank has got the signal, too"
+    assert nm.NotifyScript((W0, W1), 15) in agent.tell(nm.Signalled(15))
+    assert agent.tell(nm.Seen(ev.DrainRequested(15))) == [], "a rank has got the signal, too"
     return agent
 
 
 def outbox(agent: Agent) -> list[ev.Event]:
-    return [report.event for report in agent.state.outbox]
+    return [report.event for report in agent.state.outbox.reports]
 
 
 def test_a_process_that_does_not_die_does_not_turn_a_stop_into_a_success() -> None:
@@ -864,17 +869,17 @@ def test_a_process_that_does_not_die_does_not_turn_a_stop_into_a_success() -> No
     agent.enter(plan(0, "n0", "n0"))
     agent.tell(LEFT)  # the second worker never leaves
     agent.tell(published(plan(1, "n0")))
-    agent.tell(n.ScriptHandles((15,)))
-    agent.tell(n.Signalled(15))
+    agent.tell(nm.ScriptHandles((15,)))
+    agent.tell(nm.Signalled(15))
     assert ev.DrainRequested(15) not in outbox(agent)
-    agent.tell(n.Seen(ev.WorkerFinished(W0, 1, 9, (StateCopy(9),))))
+    agent.tell(nm.Seen(ev.WorkerFinished(W0, 1, 9, (StateCopy(9),))))
     assert ev.DrainRequested(15) in outbox(agent)
 
 
 def test_a_script_that_returns_after_the_notice_stops_the_whole_job() -> None:
     agent, finished = notified(), [ev.WorkerFinished(w, 0, 5, (StateCopy(5),)) for w in (W0, W1)]
     for report in finished:
-        agent.tell(n.Seen(report))
+        agent.tell(nm.Seen(report))
     assert outbox(agent) == [finished[0], ev.DrainRequested(15, node=""), finished[1]]
 
 
@@ -882,7 +887,7 @@ def test_a_script_that_returns_after_the_notice_stops_the_whole_job() -> None:
 def test_after_the_notice_only_an_exit_code_of_the_script_is_a_failure(exit_code: int) -> None:
     agent = notified()
     failed = ev.WorkerFailed(W0, 0, 5, replace(ERROR, exit_code=exit_code), False, ())
-    agent.tell(n.Seen(failed))
+    agent.tell(nm.Seen(failed))
     assert outbox(agent) == ([failed] if exit_code else [ev.DrainRequested(15, node=""), failed])
 
 
@@ -896,12 +901,12 @@ def test_a_script_that_ignores_the_notice_is_stopped_after_half_of_the_grace_per
 def test_a_second_signal_does_not_wait_for_the_script() -> None:
     agent = notified()
     agent.now_s = 101.0
-    assert ends(agent.tell(n.Signalled(15)))
+    assert ends(agent.tell(nm.Signalled(15)))
 
 
 def test_a_signal_that_the_script_does_not_handle_is_reported_at_once() -> None:
     agent = Agent()
     agent.enter(plan(0, "n0", "n1"))
-    agent.tell(n.ScriptHandles((15,)))
-    agent.tell(n.Signalled(2))
+    agent.tell(nm.ScriptHandles((15,)))
+    agent.tell(nm.Signalled(2))
     assert outbox(agent) == [ev.DrainRequested(2, node="n0")]
