@@ -115,8 +115,8 @@ UPGRADE = $(<D)/bin/python tests/support/newest.py
 NIGHTLY_INDEX ?= https://download.pytorch.org/whl/nightly
 # This is the release of CUDA that `pip install torch` brings.
 NIGHTLY_CUDA ?= cu132
-TORCH_CONTRACTS := $(addprefix tests/components/,torch_private state worker rendezvous/test_torchrun.py) \
-  tests/jobs/equivalence
+TORCH_CONTRACTS := $(addprefix tests/components/,checks data devices gradients loop process setup state torch_private \
+  commands/test_export.py rendezvous/etcd/test_torchrun.py) tests/jobs/equivalence
 
 test-next-torch: .venv-next-torch/.dev ## run the contract tests with the nightly build of torch
 	$(UPGRADE) --nightly $(NIGHTLY_INDEX)/cpu torch

@@ -58,7 +58,7 @@ from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
-from tests.components.rendezvous.etcd_server import etcd_cluster
+from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 NUM_SLOTS = 8
 LEASE_S = 20

@@ -18,7 +18,7 @@ from typing import Any
 
 from multinode_tests.hosts import Host, Network
 from multinode_tests.processes import Command
-from tests.components.rendezvous.etcd_server import any_binary
+from tests.components.rendezvous.etcd.etcd_server import any_binary
 from tests.support.calls import wait_result
 from tests.support.waiting import wait_until
 

@@ -35,7 +35,11 @@ PACKAGES = {
 }
 """The packages of the bundle, with the names under which they are imported."""
 PLATFORMS = ("manylinux_2_28", "manylinux_2_17", "manylinux2014", "manylinux2010")
-TESTS = ("tests/gpu", "tests/jobs/recovery/test_faults.py", "tests/jobs/recovery/test_ddp.py")
+TESTS = (
+    "tests/gpu",
+    "tests/jobs/recovery/faults/test_faults.py",
+    "tests/jobs/recovery/loops/test_ddp.py",
+)
 LIMIT_S = 470
 
 

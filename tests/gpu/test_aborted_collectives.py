@@ -11,13 +11,13 @@ import pytest
 
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.jobs.recovery.faults.test_endurance import kill_at_random, wait_step
 from tests.jobs.recovery.harness import SCRIPT, Launch, Run
-from tests.jobs.recovery.test_endurance import kill_at_random, wait_step
 from tests.support.forms import nightly
 from tests.support.seeds import SEED
 
 pytestmark = [pytest.mark.gpu, needs_gpus(3)]
-COUNTING = SCRIPT.with_name("counting_script.py")
+COUNTING = SCRIPT.parent / "faults" / "counting_script.py"
 EVERYWHERE = ("--collectives", "optimizer", "after-step", "subgroup", "message", "section", "task")
 
 

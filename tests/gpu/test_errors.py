@@ -1,5 +1,5 @@
 """What CUDA's own errors are, and whether the device says the same. Without a GPU they are made up:
-tests/components/worker/test_device.py."""
+tests/components/devices/test_device.py."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ import pytest
 
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from tests.components.worker.harness import Agent
+from tests.components.harness import Agent
 from tests.gpu import emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
 from tests.support.waiting import wait_until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.components.worker.mesh_results import compare
+from tests.components.devices.mesh_results import compare
 from tests.gpu.test_recoveries import KILL, on_mesh, unbroken_on_mesh
 from tests.jobs.recovery.harness import Launch, assert_same_state, entries_of
 

@@ -7,16 +7,16 @@ import re
 
 import pytest
 
-from tests.components.worker.mesh_results import compare
+from tests.components.devices.mesh_results import compare
 from tests.gpu import emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, needs_gpus, only_emulated
+from tests.jobs.recovery.faults.test_faults import recovered
 from tests.jobs.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
-from tests.jobs.recovery.test_faults import recovered
-from tests.jobs.recovery.test_mesh import TOY
+from tests.jobs.recovery.sharding.test_mesh import TOY
 from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
-SABOTAGE = SCRIPT.with_name("sabotage_script.py")
+SABOTAGE = SCRIPT.parent / "faults" / "sabotage_script.py"
 KILL = "--inject=kill:rank=1,step=4"
 MIB = 1 << 20
 COUNTED = ("num_syncs", "to_host_bytes")

@@ -36,14 +36,14 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
-DISK = "tests/components/state/test_disk.py::"
+DISK = "tests/components/state/test_places_disk.py::"
 PROTECT = "tests/components/state/test_protect.py::"
-SHARDED = "tests/components/state/test_sharded.py::"
-DATA = "tests/components/worker/test_data.py::"
-EXCHANGE = "tests/components/worker/test_exchange.py::"
-SAMPLERS = "tests/components/worker/test_samplers.py::"
-STEPS = "tests/components/worker/test_steps.py::"
-STREAMS = "tests/components/worker/test_streams.py::"
+SHARDED = "tests/components/state/test_protect_sharded.py::"
+DATA = "tests/components/data/test_loader.py::"
+EXCHANGE = "tests/components/gradients/test_allreduce.py::"
+SAMPLERS = "tests/components/data/test_sampling.py::"
+STEPS = "tests/components/loop/test_steps.py::"
+STREAMS = "tests/components/data/test_stream.py::"
 
 MUTANTS = {
     # ------------------------------------------------------------ the state
@@ -87,7 +87,7 @@ MUTANTS = {
         "resilient/protocol/peer_page.py",
         old="if write.others is None:",
         new="if True:",
-        killer="tests/unit/ipc/test_peer_page.py::test_a_record_has_left_when_the_call_returns",
+        killer="tests/unit/protocol/test_peer_page.py::test_a_record_has_left_when_the_call_returns",
     ),
     "a rank keeps an old record, although another rank has a newer one": Mutant(
         "resilient/state/moving/restore.py",
@@ -123,7 +123,7 @@ MUTANTS = {
         "resilient/loop/result.py",
         old="self._keep(is_sure=True)",
         new="pass",
-        killer="tests/jobs/recovery/test_starts.py::"
+        killer="tests/jobs/recovery/stopping/test_starts.py::"
         "test_a_checkpoint_has_the_sections_that_all_ranks_have_completed",
     ),
     # ------------------------------------------------------------ steps and epochs

@@ -33,7 +33,7 @@ smaller tp, and then the one with the smaller pp.
 2. Little state is moved. A slot keeps its place if it can. A slot that has lost its place takes one
    that needs the state it has. A gap in a group is filled from the same node. The method is greedy:
    the rules always hold, but the moved state is minimal only in the usual cases
-   (tests/unit/control/test_layout.py).
+   (tests/unit/protocol/test_layout.py).
 3. The stages of a replica are next to each other, in the order of the names of the nodes.
 """
 

@@ -58,7 +58,7 @@ from tests.components.rendezvous.conformance import (
     take,
     until,
 )
-from tests.components.rendezvous.etcd_server import free_port
+from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.components.rendezvous.test_local import end_lease_in
 from tests.support.seeds import SEED
 from tests.support.waiting import ENDLESS_S, wait_for, wait_until_async

@@ -40,8 +40,8 @@ from resilient.state.places import checkpoint_reader, memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
+from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
-from tests.components.worker.sources import StatefulItems, make_source
 from tests.support.forms import slow
 
 

@@ -28,7 +28,7 @@ from resilient.state.objects.values import _KIND, Converter
 from resilient.state.small import rank_state
 from resilient.state.small.rank_state import RankState
 from resilient.state.snapshot import RANK, StateSnapshot
-from tests.components.worker.ranks import run_ranks
+from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 
 

@@ -33,7 +33,7 @@ from resilient.state.moving import sharding as chunk_tables
 from resilient.state.moving.sharding import exchange, layouts_of, make_states
 from resilient.state.moving.transfer import Link
 from resilient.state.snapshot import local_of
-from tests.components.worker.ranks import run_ranks
+from tests.components.ranks import run_ranks
 from tests.support.waiting import ENDLESS_S
 
 # ---------------------------------------------------------------- two generations in one process

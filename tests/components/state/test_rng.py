@@ -11,7 +11,7 @@ import torch
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import encode
 from resilient.state.small.rng import Generators, RandomState, seed_all
-from tests.components.worker.harness import run_alone
+from tests.components.harness import run_alone
 from tests.support.seeds import SEED
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch.distributed as dist
 
+from tests.components.ranks import run_ranks
 from tests.components.state import rank_checks
-from tests.components.worker.ranks import run_ranks
 from tests.support.forms import slow
 
 

@@ -17,8 +17,8 @@ import torch.distributed as dist
 
 from resilient.protocol import events as ev
 from resilient.torch_private import gloo
-from tests.components.worker.harness import Agent, Worker
-from tests.components.worker.ranks import run_ranks
+from tests.components.harness import Agent, Worker
+from tests.components.ranks import run_ranks
 from tests.support.warm import WarmServer
 
 OUT_S = 3.0

@@ -22,7 +22,7 @@ from resilient.devices import step_clock
 from resilient.devices.step_clock import StepClock
 from resilient.protocol.page import Page, StepTimes
 from resilient.torch_private import waits
-from tests.components.worker.ranks import run_ranks
+from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_at_gate
 
 CPU, WIDTH = torch.device("cpu"), 4

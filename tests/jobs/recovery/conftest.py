@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.components.rendezvous import etcd_server
+from tests.components.rendezvous.etcd import etcd_server
 from tests.jobs.launcher.harness import Launcher, without_state
 from tests.jobs.recovery.harness import EXACT, SCRIPT, Launch, Run, read_journal
 from tests.support.references import References

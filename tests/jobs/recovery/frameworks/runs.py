@@ -32,7 +32,7 @@ PLACES = {
 
 
 def script_of(name: str) -> Path:
-    return Path(__file__).with_name(f"{name}_script.py")
+    return Path(__file__).parent / "scripts" / f"{name}_script.py"
 
 
 def options(**values: object) -> str:

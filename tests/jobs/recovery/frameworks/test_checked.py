@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.jobs.recovery.checking import check_fixture  # noqa: F401
+from tests.jobs.recovery.commands.checking import check_fixture  # noqa: F401
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 from tests.support.warm import ROOT
 

@@ -10,6 +10,7 @@ import time
 
 import pytest
 
+from tests.jobs.recovery.faults.test_endurance import kill_one
 from tests.jobs.recovery.frameworks.runs import (
     NEEDS_FRAMEWORKS,
     PACKAGES,
@@ -19,7 +20,6 @@ from tests.jobs.recovery.frameworks.runs import (
     wait_all_reach,
 )
 from tests.jobs.recovery.harness import assert_same_state
-from tests.jobs.recovery.test_endurance import kill_one
 from tests.support.forms import nightly
 from tests.support.seeds import SEED
 

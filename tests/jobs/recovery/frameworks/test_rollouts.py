@@ -14,7 +14,7 @@ from tests.jobs.recovery.harness import Run, final_state
 from tests.support.torchrun import torchrun
 
 pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
-SCRIPT = Path(__file__).with_name("rollouts_script.py")
+SCRIPT = Path(__file__).parent / "scripts" / "rollouts_script.py"
 KILL = "--inject=kill:rank=0,step=3"
 REUSE = {"num_iterations": 2, "steps_per_generation": 4}
 """Each generation serves four optimizer steps, two for each half of its rollouts."""

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.jobs.recovery import stops
 from tests.jobs.recovery.frameworks.runs import (
     NEEDS_FRAMEWORKS,
     arguments_for,
@@ -23,6 +22,7 @@ from tests.jobs.recovery.frameworks.runs import (
 )
 from tests.jobs.recovery.frameworks.test_random_kills import arguments_of
 from tests.jobs.recovery.harness import final_state
+from tests.jobs.recovery.stopping import stops
 from tests.support.forms import nightly
 from tests.support.seeds import SEED
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.components.worker.harness import run_alone
+from tests.components.harness import run_alone
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS, finish, script_of
 from tests.jobs.recovery.harness import final_state
 from tests.support.torchrun import torchrun

@@ -1,0 +1,230 @@
+"""A fault within a step leaves the state of the last commit.
+
+The ranks run real train functions without an agent. So the test decides the order of all events.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+import resilient
+from resilient.devices.generation import GenerationContext
+from resilient.errors import Interrupted
+from resilient.loop.call import TrainCall
+from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.injector import Injector
+from resilient.loop.votes import Votes
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.protect import Protected
+from resilient.state.small.rank_state import record_of
+from tests.components.ranks import run_ranks
+from tests.support.waiting import wait_until
+
+DATA = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
+BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
+
+
+class Process:
+    """A worker, whose generations the test begins and aborts."""
+
+    def __init__(self, rank: int = 0, world_size: int = 1) -> None:
+        self._place, self._generation = (rank, rank, world_size), -1
+        client = NoAgent()
+        self.context = ProcessContext(
+            client, Protected(client.page), Injector(None), first_world_size=world_size
+        )
+
+    @contextmanager
+    def enter(self, resume_point: ResumePoint = BEGINNING) -> Iterator[resilient.Job]:
+        """Run the block as the train function of the next generation."""
+        self._generation += 1
+        generation_context = GenerationContext(self._generation, *self._place, resume_point)
+        call = TrainCall(self.context, generation_context, torch.device("cpu"))
+        try:
+            yield resilient.Job(call)
+        finally:
+            call.close(is_interrupted=True)
+
+    def abort(self) -> None:
+        self.context.client.is_aborted = lambda generation: generation == self._generation
+
+    def has_recorded_its_generator(self, step: int) -> bool:
+        """Return whether a successor would find the present random state for this step."""
+        data = self.context.page.kept(step)
+        return bool(data) and record_of(data).generators.torch == bytes(torch.get_rng_state())
+
+    def steps_offered(self) -> list[int]:
+        return [its.step for its in self.context.protected.state_copies()]
+
+
+def begin_training(job: resilient.Job, model: nn.Module) -> torch.optim.Optimizer:
+    """Protect the model, and commit the first step, which always waits for all ranks."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    train_on(DATA, model, optimizer)
+    job.commit()
+    return optimizer
+
+
+def train_on(x: Tensor, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    model(x).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def is_lost_here(rank: int, gate: Path) -> bool:
+    """Return True on rank 1, as soon as rank 0 has come here and needs nothing earlier from it."""
+    if rank == 0:
+        gate.touch()
+    wait_until(gate.exists, "rank 0 comes to the gate")
+    return rank == 1
+
+
+def find_records(rank: int) -> list[bool]:
+    """Return for each bucket of step 2 whether the page had the state of this step before."""
+    process, found = Process(rank, 2), []
+
+    def send(group, bucket):
+        found.append(bool(process.context.page.kept(2)))
+        return allreduce_hook(group, bucket)
+
+    with process.enter() as job:
+        model = DDP(nn.Linear(4, 4))
+        model.register_comm_hook(None, send)
+        optimizer = begin_training(job, model)
+        found.clear()
+        train_on(DATA, model, optimizer)
+    return found
+
+
+def test_a_rank_records_its_state_before_its_gradients_leave(tmp_path):
+    """The others can then commit the step. If the rank dies, its successor needs this record."""
+    assert run_ranks(tmp_path, 2, find_records) == [[True], [True]]
+
+
+class NoisySGD(torch.optim.SGD):
+    def step(self) -> None:
+        torch.rand(3)
+
+
+def find_record_after_the_optimizer(rank: int) -> bool:
+    process = Process(rank, 2)
+    with process.enter() as job:
+        model = nn.Linear(4, 4)
+        optimizer = NoisySGD(model.parameters(), lr=0.1)
+        job.protect(model=model, optimizer=optimizer)
+        model(DATA).sum().backward()
+        for param in model.parameters():
+            dist.all_reduce(param.grad)
+        optimizer.step()
+        return process.has_recorded_its_generator(1)
+
+
+def test_a_rank_records_what_its_optimizer_draws_if_the_script_exchanges_the_gradients(tmp_path):
+    assert run_ranks(tmp_path, 2, find_record_after_the_optimizer) == [True, True]
+
+
+def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeypatch):
+    process, found = Process(), []
+    with process.enter() as job:
+        model = nn.Linear(4, 4)
+        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(DATA, 4)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(2):
+            for x in loader:
+                train_on(x, model, optimizer)
+            torch.rand(3)
+            monkeypatch.setattr(
+                Votes, "wait_for_all", lambda _: found.append(process.has_recorded_its_generator(3))
+            )
+    assert found[0]
+
+
+def lose_a_shard_before_the_optimizer(rank: int, gate: Path) -> list[int] | None:
+    process = Process(rank, 2)
+    with process.enter() as job:
+        model = fully_shard(nn.Linear(4, 4), mesh=job.mesh)
+        optimizer = begin_training(job, model)
+        model(DATA).sum().backward()
+        if is_lost_here(rank, gate):
+            return None
+        with suppress(RuntimeError):  # this is the error of gloo
+            optimizer.step()
+    return process.steps_offered()
+
+
+def test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer(tmp_path):
+    """Rank 0 has its gradients, and has not heard of a fault. But its shard of step 2 would be of
+    no use without that of rank 1."""
+    offered, _ = run_ranks(tmp_path, 2, lose_a_shard_before_the_optimizer, tmp_path / "gate")
+    assert offered == [1]
+
+
+def step_after_a_failed_exchange(rank: int, gate: Path) -> list[int] | None:
+    process = Process(rank, 2)
+    with process.enter() as job:
+        model = DDP(nn.Linear(4, 4))
+        optimizer = begin_training(job, model)
+        loss = model(DATA).sum()
+        if is_lost_here(rank, gate):
+            return None
+        with suppress(RuntimeError):  # as a script does that expects to run out of memory
+            loss.backward()
+        process.abort()
+        with suppress(Interrupted):
+            optimizer.step()
+    return process.steps_offered()
+
+
+def test_a_script_that_catches_the_error_of_an_exchange_cannot_step(tmp_path):
+    """It would train with the gradients of a single rank."""
+    offered, _ = run_ranks(tmp_path, 2, step_after_a_failed_exchange, tmp_path / "gate")
+    assert offered == [1]
+
+
+def test_the_code_before_the_batches_changes_the_model_only_once():
+    """This code runs again after a fault in its epoch, but the restored step includes it."""
+
+    def build() -> tuple[nn.Module, torch.optim.Optimizer]:
+        torch.manual_seed(1)
+        model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+        return model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+    @torch.no_grad()
+    def begin_epoch(epoch: int, model: nn.Module) -> None:
+        model(DATA)  # this changes the buffers
+        if epoch:
+            model[0].weight.mul_(0.5)
+
+    def train(job: resilient.Job, fault_step: int | None = None) -> nn.Module | None:
+        (model, optimizer), loader = build(), job.loader(DATA, 4)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for epoch in job.epochs(2):
+            begin_epoch(epoch, model)
+            for x in loader:
+                if job.step == fault_step:
+                    return None
+                train_on(x, model, optimizer)
+        return model
+
+    process = Process()
+    with process.enter() as job:
+        train(job, fault_step=4)
+    assert process.steps_offered() == [4]
+    with process.enter(ResumePoint.in_memory(4, (0,))) as job:
+        model = train(job)
+    plain, optimizer = build()
+    for epoch in range(2):
+        begin_epoch(epoch, plain)
+        for x in DATA.split(4):
+            train_on(x, plain, optimizer)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)

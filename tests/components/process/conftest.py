@@ -1,0 +1,8 @@
+"""Fixtures for the tests of resilient/process."""
+
+import pytest
+
+
+@pytest.fixture(scope="session", autouse=True)
+def nothing_left_of_data_workers(nothing_left_of_data_workers: None) -> None:
+    """Turn on the fixture of the parent folder."""

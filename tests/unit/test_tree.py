@@ -1,0 +1,52 @@
+"""Folders are small, each package says where to begin, and tests are named after their modules."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import Counter
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PRODUCT = (ROOT / "resilient", ROOT / "launcher" / "resilient_run")
+MAX_MODULES = 16
+OF_THE_REPOSITORY = {"test_internals.py", "test_project.py", "test_reference.py", "test_tree.py"}
+
+
+def names_in(package: Path) -> set[str]:
+    """Return the names of the modules and subpackages that the tests of this package may have."""
+    if package in PRODUCT:
+        return {path.stem for path in package.glob("*.py")}
+    modules = {path.stem for path in package.rglob("*.py")}
+    return modules | {path.parent.name for path in package.glob("*/**/__init__.py")}
+
+
+def test_a_test_file_has_the_name_of_a_module_of_its_package() -> None:
+    for top in (ROOT / "tests" / "unit", ROOT / "tests" / "components"):
+        tests = [path.relative_to(top) for path in top.rglob("test_*.py")]
+        assert tests
+        for test in tests:
+            names = {name for root in PRODUCT for name in names_in(root / test.parent)}
+            has_name = any(f"{test.stem}_".startswith(f"test_{name}_") for name in names)
+            assert has_name or str(test) in OF_THE_REPOSITORY, f"{top / test} names no module."
+
+
+def test_no_folder_has_too_many_modules() -> None:
+    sizes = Counter(
+        path.parent
+        for top in ("resilient", "launcher", "tests")
+        for path in (ROOT / top).rglob("*.py")
+        if path.stem not in ("__init__", "__main__", "conftest")
+    )
+    [(folder, size)] = sizes.most_common(1)
+    assert size <= MAX_MODULES, f"Divide {folder} by topic."
+
+
+def test_each_package_says_where_to_begin() -> None:
+    paths = [path for root in PRODUCT for path in root.rglob("__init__.py")]
+    assert paths
+    for path in paths:
+        paragraph = (ast.get_docstring(ast.parse(path.read_text())) or "").partition("\n\n")[0]
+        found = re.search(r"Begin to read at ([\w/]+\.py)", " ".join(paragraph.split()))
+        assert found, f"The first paragraph of {path} does not say where to begin."
+        assert (path.parent / found[1]).is_file(), f"{path} names a file that does not exist."
