@@ -37,7 +37,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from resilient_run.decisions import events as ev
+from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.devices import groups
 from resilient.devices import nccl

@@ -426,7 +426,7 @@ def test_the_search_finds_what_unpickles(line):
 
 WRITER = """
 import sys, torch
-from resilient.state import checkpoint_writer
+from resilient.state.places import checkpoint_writer
 from resilient.state.snapshot import StateSnapshot
 torch.set_num_threads(1)
 directory, start = sys.argv[1], int(sys.argv[2])

@@ -26,7 +26,7 @@ OUT_S = 3.0
 WORKER = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
-from resilient_run.decisions import events as ev
+from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.errors import Interrupted
 from resilient.torch_private import gloo
@@ -148,7 +148,7 @@ def test_blocked_threads_come_out_and_form_a_new_world(
 BUSY = """
 import os, time
 import torch, torch.distributed as dist
-from resilient_run.decisions import events as ev
+from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.devices import groups
 from resilient.process.agent_client import AgentClient
