@@ -262,6 +262,9 @@ def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors
     # Buffers may differ between the ranks. A script would save those of rank 0, so it comes last.
     for shard, path in reversed(list(enumerate(shards))):
         for key, part in read_tensors(path, wanted).items():
+            if not layouts.is_cut(key):
+                tensors[key] = part
+                continue
             layout = layouts.tensors[layouts.find(key) or key]
             if key not in tensors:
                 tensors[key] = torch.empty(layout.grid.shape, dtype=dtype_of(layout.dtype))

@@ -246,6 +246,7 @@ class LiveState:
             old.objects, sharded=old.is_sharded, of_some=old.of_some, before=old
         )
         fresh.check_same_parameters(old)
+        fresh.check_sharded_buffers(old)
         if (
             old.is_outdated()
             or fresh.parameters.keys() != old.parameters.keys()

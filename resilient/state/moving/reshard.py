@@ -17,11 +17,13 @@ from resilient.state.encoding import (
     Node,
     decode,
     dtype_name,
+    dtype_of,
     encode,
     node_of_tensor,
     tensor_of_node,
     unpack,
 )
+from resilient.state.fingerprint import checksums_of
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.moving import reshard_plan, shard_checks
 from resilient.state.moving.reshard_plan import ReshardPlan
@@ -29,10 +31,12 @@ from resilient.state.moving.sharding import (
     Layouts,
     State,
     StateTensor,
+    WholeBuffer,
     classes_of,
     exchange,
     layouts_of,
     make_states,
+    with_buffers,
     with_states,
 )
 from resilient.state.moving.transfer import BUDGET_BYTES, Boxes, Link, Moved, carry_out
@@ -62,7 +66,8 @@ def assemble(
         nodes, give_up: see `reshard`.
 
     Raises:
-        ConfigError: the objects have other names or shapes than before.
+        ConfigError: the objects have other names or shapes than before, or nothing says how some
+            optimizer state is divided.
         CheckpointCorrupt: the parts contradict each other.
     """
     metadata = _metadata_of(parts[min(parts)]) if link.host.rank() == source else b""
@@ -73,16 +78,23 @@ def assemble(
     if placement.mesh[0] == 1:  # else the tree names only the parameters of one pipeline stage
         registry.fit_groups(tree)
     _check_groups(registry, tree)
-    states, values = _gather_states(registry, parts, group)
     old = layouts_of(placement.tables)
-    shards, old = classes_of(old, placement.world_size), with_states(old, states)
+    shards = classes_of(old, placement.world_size)
+    states, values = _gather_states(registry, parts, old, group)
+    buffers = _gather_buffers(parts, old, shards, group)
+    # If the tables list a buffer that this rank lacks, then it belongs to another pipeline stage.
+    own = registry.read_buffers()
+    names = [name for name, _, _ in buffers if name in own or old.find(name) is None]
+    old = with_buffers(with_states(old, states), buffers)
+    forms = {name: old.tensors[name] for name in names}
+    registry.fit_buffers({k: (dtype_of(its.dtype), its.grid.shape) for k, its in forms.items()})
     for entry in registry.optimizers:
         entry.optimizer.state.clear()
         named = list(zip(entry.names, entry.params, strict=True))
-        make_states(named, entry.optimizer, old)
+        make_states(named, entry.name, entry.optimizer, old)
         for name, param in named:
-            known = name if name in values else old.aliases.get(name, name)
-            for slot, node in values.get(known, {}).items():
+            known = name if (entry.name, name) in values else old.aliases.get(name, name)
+            for slot, node in values.get((entry.name, known), {}).items():
                 entry.optimizer.state[param][slot] = unpack(node, shard_checks.no_tensor)
     held = {shards.index(shard): _tensors_of(parts.pop(shard), old) for shard in list(parts)}
     new = shard_checks.state_of(registry, with_optimizers=True)
@@ -116,7 +128,7 @@ def _check_groups(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
 
 
 def _gather_states(
-    registry: ProtectedObjects, parts: Mapping[int, StateSnapshot], group: Any
+    registry: ProtectedObjects, parts: Mapping[int, StateSnapshot], old: Layouts, group: Any
 ) -> tuple[list[StateTensor], shard_checks.Values]:
     """Return the optimizer state that any rank has. Collective.
 
@@ -125,16 +137,26 @@ def _gather_states(
     """
     own: dict[StateTensor, None] = {}
     own_values: shard_checks.Values = {}
+    unplaced = []
     for part in parts.values():
-        shapes = placement_of(part.tree).shapes
+        shapes, plain = placement_of(part.tree).shapes, {}
         for key, label in labels_of(part).items():
-            its = part.states[key]
-            own[StateTensor(label, dtype_name(its.dtype), shapes.get(key, (*its.shape,)))] = None
+            its, grid = part.states[key], old.grid_of_param(label)
+            shape = shapes.get(key, (*its.shape,))
+            if grid.is_cut and key not in shapes:
+                plain[label] = its
+            is_like_param = shape == grid.shape and label not in plain
+            own[StateTensor(label, dtype_name(its.dtype), shape, is_like_param)] = None
         own_values |= shard_checks.values_of(registry, part.tree)
+        params = [old.find(name) for name in part.parameters if old.is_cut(name)]
+        sums = checksums_of(plain)
+        unplaced.append([params, {key: [sums[key], *its.shape] for key, its in plain.items()}])
+    gathered = gather_distinct([encode([[*own], own_values, unplaced])], group)[0]
+    reports = [decode(data) for data in dict.fromkeys(gathered)]
+    _check_unplaced([its for _, _, of_parts in reports for its in of_parts], old)
     states: dict[str, StateTensor] = {}
     values: shard_checks.Values = {}
-    for data in dict.fromkeys(gather_distinct([encode([[*own], own_values])], group)[0]):
-        its_states, its_values = decode(data)
+    for its_states, its_values, _ in reports:
         for entry in msgspec.convert(its_states, list[StateTensor]):
             if (known := states.setdefault(entry.name, entry)) != entry:
                 raise CheckpointCorrupt(
@@ -143,9 +165,61 @@ def _gather_states(
         for name, slots in its_values.items():
             if values.setdefault(name, slots) != slots:
                 raise CheckpointCorrupt(
-                    f"state of {name} is {values[name]} on some ranks, {slots} on others"
+                    f"state of {name[1]} is {values[name]} on some ranks, {slots} on others"
                 )
     return list(states.values()), values
+
+
+def _check_unplaced(parts: Sequence[tuple[list[str], dict[str, list[int]]]], old: Layouts) -> None:
+    """Raise ConfigError if plain optimizer state differs between the shards of its parameter.
+
+    Such a tensor does not say which elements it has. So it can move only if all shards have the
+    same one, as with a step counter.
+
+    Args:
+        parts: for each part, its sharded parameters, and the checksum and the shape of their plain
+            state.
+    """
+    expected = {label: form for _, forms in parts for label, form in forms.items()}
+    for names, forms in parts:
+        params = set(names)
+        for label, form in expected.items():
+            if forms.get(label) != form and old.find(label.rpartition("/")[0]) in params:
+                raise ConfigError(
+                    f"{label} is a plain tensor that differs between the shards of its parameter, "
+                    "so it cannot be resharded: continue on the same mesh, or let the optimizer "
+                    "create a DTensor, as torch.zeros_like(parameter) does"
+                )
+
+
+def _gather_buffers(
+    parts: Mapping[int, StateSnapshot], old: Layouts, shards: Sequence[int], group: Any
+) -> dict[WholeBuffer, list[int]]:
+    """Return the old ranks that have each buffer which is not divided. Collective.
+
+    Args:
+        shards: the shard of each old rank.
+    """
+    own = [
+        [
+            WholeBuffer(name, dtype_name(its.dtype), (*its.shape,))
+            for name, its in part.buffers.items()
+            if not old.is_cut(name)
+        ]
+        for part in parts.values()
+    ]
+    # The shards of a stage have equal lists, which are sent and decoded only once.
+    all_lists = gather_distinct([msgspec.msgpack.encode(own)], group)[0]
+    decoder = msgspec.msgpack.Decoder(list[tuple[WholeBuffer, ...]])
+    decoded = {data: decoder.decode(data) for data in set(all_lists)}
+    by_shard: dict[int, tuple[WholeBuffer, ...]] = {}
+    for numbers, data in zip(gather(encode([*parts]), group), all_lists, strict=True):
+        by_shard.update(zip(decode(numbers), decoded[data], strict=True))
+    holders: dict[WholeBuffer, list[int]] = {}
+    for rank, shard in enumerate(shards):
+        for buffer in by_shard[shard]:
+            holders.setdefault(buffer, []).append(rank)
+    return holders
 
 
 def _tensors_of(part: StateSnapshot, old: Layouts) -> Tensors:

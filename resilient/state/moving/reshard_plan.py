@@ -120,6 +120,11 @@ class Grid:
     def shape(self) -> tuple[int, ...]:
         return tuple(split.size for split in self.splits)
 
+    @property
+    def is_cut(self) -> bool:
+        """Whether the tensor is divided, so that a rank may have only a part of it."""
+        return len(self.holders.cells) > 1
+
     def box(self, cell: int) -> Box:
         """Return the box of a cell."""
         spans: list[Span] = []

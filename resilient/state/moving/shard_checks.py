@@ -10,7 +10,7 @@ An entry in the optimizer state of a parameter, such as "exp_avg", is called a *
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -22,37 +22,45 @@ from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, group_of
 from resilient.state.moving.reshard_plan import show, size_of
 from resilient.state.moving.sharding import Layouts, StateTensor, layouts_of, with_states
-from resilient.state.objects.optimizers import groups_of, labels_of, names_of
+from resilient.state.objects.optimizers import groups_of, label_of, labels_of, names_of
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Mesh, Placement
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private.tensors import is_dtensor
 
-Values: TypeAlias = dict[str, dict[str, Node]]
-"""Optimizer state that is not a tensor: parameter name -> slot -> encoded value."""
+Values: TypeAlias = dict[tuple[str, str], dict[str, Node]]
+"""Optimizer state that is not a tensor: (optimizer, parameter) -> slot -> encoded value."""
 
 
 def state_of(registry: ProtectedObjects, *, with_optimizers: bool = False) -> dict[str, Tensor]:
     """Return the tensors of the protected objects by name. Tied parameters have all of their names.
 
     Args:
-        with_optimizers: also return the optimizer state, with names of the form "parameter/slot".
+        with_optimizers: also return the optimizer state, with the names of `label_of`.
     """
     found = {**registry.parameters, **registry.read_buffers()}
     found.update((alias, found[name]) for alias, name in registry.aliases.items())
     if with_optimizers:
-        for name, slot, tensor in slots_of(registry):
-            found[f"{name}/{slot}"] = tensor
+        found.update((its.label, its.tensor) for its in slots_of(registry))
     return found
 
 
-def slots_of(registry: ProtectedObjects) -> Iterator[tuple[str, str, Tensor]]:
-    """Yield the parameter name, the slot and the tensor of each tensor in the optimizer state."""
+class SlotTensor(NamedTuple):
+    """A tensor in the optimizer state of a parameter. `label` is the result of `label_of`."""
+
+    label: str
+    slot: str
+    tensor: Tensor
+    param: Tensor
+
+
+def slots_of(registry: ProtectedObjects) -> Iterator[SlotTensor]:
+    """Yield each tensor in the optimizer state."""
     for entry in registry.optimizers:
         for name, param in zip(entry.names, entry.params, strict=True):
             for slot, value in entry.optimizer.state.get(param, {}).items():
                 if isinstance(value, Tensor):
-                    yield name, str(slot), value
+                    yield SlotTensor(label_of(entry.name, name, slot), slot, value, param)
 
 
 def check_protectable(registry: ProtectedObjects) -> None:
@@ -169,11 +177,10 @@ def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
 def check_states(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
     """Raise ConfigError if some optimizer state could not follow its parameter to another rank."""
     values_of(registry, tree)
-    params = state_of(registry)
-    for name, slot, tensor in slots_of(registry):
-        if is_dtensor(tensor) and tensor.ndim and tensor.shape != params[name].shape:
+    for label, _, tensor, param in slots_of(registry):
+        if is_dtensor(tensor) and tensor.ndim and tensor.shape != param.shape:
             raise ConfigError(
-                f"{name}/{slot} is a DTensor with another shape than its parameter, which cannot "
+                f"{label} is a DTensor with another shape than its parameter, which cannot "
                 "be resharded: use another optimizer, or DistributedDataParallel"
             )
 
@@ -201,7 +208,8 @@ def values_of(registry: ProtectedObjects, tree: Mapping[str, Node]) -> Values:
             for slot, value in state.items():
                 if value is not a_tensor:
                     label = f"{params[index]}/{slot}"
-                    found.setdefault(params[index], {})[slot] = pack(value, label, _refuse_inner)
+                    slots = found.setdefault((name, params[index]), {})
+                    slots[slot] = pack(value, label, _refuse_inner)
     return found
 
 
@@ -232,8 +240,13 @@ def check_restored(
         ConfigError: see `_check_stages`.
         CheckpointCorrupt: something is wrong. All ranks raise this error.
     """
-    states = {f"{name}/{slot}": tensor for name, slot, tensor in slots_of(registry)}
-    described = [StateTensor(name, dtype_name(t.dtype), (*t.shape,)) for name, t in states.items()]
+    states, described = {}, []
+    for label, slot, tensor, _ in slots_of(registry):
+        states[label] = tensor
+        # Only ranks with the same part of a parameter must agree, except in the number of steps.
+        is_counter = slot == "step" and not tensor.ndim
+        dtype = dtype_name(tensor.dtype)
+        described.append(StateTensor(label, dtype, (*tensor.shape,), is_like_param=not is_counter))
     layouts = with_states(layouts_of(placement.tables), described)
     _check_stages(registry, layouts, placement.mesh)
     lost = [label for label in labels_of(part).values() if label not in states]

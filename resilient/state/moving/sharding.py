@@ -7,8 +7,11 @@ includes the tables of all ranks, as bytes. So after a fault, the parts of dead 
 known.
 
 Plain tensors with the same name are replicas of each other. The caller chooses the names. If they
-are the names in the whole model ("layers.7.weight", "layers.7.weight/exp_avg"), parameters and
-their optimizer state can move to another pipeline stage.
+are the names in the whole model ("layers.7.weight"), parameters and their optimizer state can move
+to another pipeline stage.
+
+The tables are made in `protect`. Optimizer state and plain buffers may appear or change later, so
+each part describes these itself: see `with_states` and `with_buffers`.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from resilient.state.moving.reshard_plan import (
     Split,
     TensorLayout,
 )
+from resilient.state.objects.optimizers import label_of
 from resilient.state.snapshot import local_of
 from resilient.torch_private.tensors import strided_split_factor
 
@@ -122,6 +126,21 @@ class Layouts(NamedTuple):
         if found is None and slash and base in self.aliases:
             found = f"{self.aliases[base]}/{key}"
         return found if found in self.tensors else None
+
+    def grid_of_param(self, label: str) -> Grid:
+        """Return the grid of the parameter to which some optimizer state belongs.
+
+        Raises:
+            CheckpointCorrupt: no table lists this parameter.
+        """
+        if (name := self.find(label.rpartition("/")[0])) is None:
+            raise CheckpointCorrupt(f"{label} is state of a parameter that no table lists")
+        return self.tensors[name].grid
+
+    def is_cut(self, name: str) -> bool:
+        """Return whether a tensor is listed, and is divided among the ranks."""
+        listed = self.find(name)
+        return listed is not None and self.tensors[listed].grid.is_cut
 
 
 def exchange(state: State, group: Any = None, orders: Sequence[int] = ()) -> bytes:
@@ -482,14 +501,18 @@ def _holds_anything(grid: Grid) -> bool:
 class StateTensor(NamedTuple):
     """A tensor of a parameter's optimizer state.
 
-    The tables do not list it, because it is only created at the first step. If it has the shape of
-    its parameter, it is sharded like the parameter. Otherwise, every rank with a part of the
-    parameter has the whole tensor.
+    The tables do not list it, because it is only created at the first step.
+
+    Attributes:
+        name: see `label_of`.
+        is_like_param: it is sharded like its parameter. Otherwise, every rank with a part of the
+            parameter has the whole tensor.
     """
 
-    name: str  # "model.layers.7.weight/exp_avg"
+    name: str
     dtype: str
     shape: tuple[int, ...]
+    is_like_param: bool
 
 
 def with_states(layouts: Layouts, states: Iterable[StateTensor]) -> Layouts:
@@ -503,12 +526,9 @@ def with_states(layouts: Layouts, states: Iterable[StateTensor]) -> Layouts:
     """
     tensors = dict(layouts.tensors)
     whole: dict[tuple[int, tuple[int, ...]], Grid] = {}
-    for name, dtype, shape in states:
-        base = layouts.find(name.rpartition("/")[0])
-        if base is None:
-            raise CheckpointCorrupt(f"{name} is state of a parameter that no table lists")
-        grid = layouts.tensors[base].grid
-        if grid.shape != tuple(shape):
+    for name, dtype, shape, is_like_param in states:
+        grid = layouts.grid_of_param(name)
+        if not is_like_param:
             key = id(grid.holders), tuple(shape)
             if key not in whole:
                 ranks = sorted({rank for cell in grid.holders.cells for rank in cell})
@@ -516,6 +536,30 @@ def with_states(layouts: Layouts, states: Iterable[StateTensor]) -> Layouts:
             grid = whole[key]
         tensors.setdefault(name, TensorLayout(dtype, dtype_of(dtype).itemsize, grid))
     return Layouts(tensors, layouts.aliases)
+
+
+class WholeBuffer(NamedTuple):
+    """A buffer that is not divided among the ranks, as a part has it."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+
+
+def with_buffers(layouts: Layouts, holders: Mapping[WholeBuffer, Sequence[int]]) -> Layouts:
+    """Return the sharding with these buffers, in place of what the tables say about them.
+
+    Args:
+        holders: the ranks that have each buffer, ascending. If the forms of a buffer differ, that
+            of the lowest rank counts.
+    """
+    tensors = dict(layouts.tensors)
+    shared: dict[tuple[int, ...], Holders] = {}
+    for (name, dtype, shape), ranks in sorted(holders.items(), key=lambda its: -its[1][0]):
+        splits = [Even(size, 1) for size in shape]
+        grid = Grid(splits, shared.setdefault(tuple(ranks), Holders([ranks])))
+        tensors[name] = TensorLayout(dtype, dtype_of(dtype).itemsize, grid)
+    return Layouts(tensors, {k: its for k, its in layouts.aliases.items() if k not in tensors})
 
 
 def classes_of(layouts: Layouts, world_size: int) -> list[int]:
@@ -539,29 +583,33 @@ def shards_in(tables: bytes, world_size: int) -> list[int]:
 # ---------------------------------------------------------------- memory for optimizer state
 
 
-def slots_in(layouts: Layouts) -> dict[str, list[str]]:
-    """Return the keys of the optimizer state of each parameter, such as "exp_avg".
+def slots_in(layouts: Layouts, optimizer: str) -> dict[str, list[str]]:
+    """Return the keys of an optimizer's state for each parameter, such as "exp_avg".
 
     A tied parameter has all of its names, because a pipeline stage may know only one of them.
     """
     found: dict[str, list[str]] = {}
+    suffix = label_of(optimizer, "", "").removeprefix("/")
     for name in layouts.tensors:
-        base, slash, slot = name.rpartition("/")
-        if slash:
+        if name.endswith(suffix):
+            base, _, slot = name.removesuffix(suffix).rpartition("/")
             found.setdefault(base, []).append(slot)
     tied = {alias: found[name] for alias, name in layouts.aliases.items() if name in found}
     return {**tied, **found}
 
 
 def make_states(
-    named: Iterable[tuple[str, Tensor]], optimizer: torch.optim.Optimizer, layouts: Layouts
+    named: Iterable[tuple[str, Tensor]],
+    optimizer_name: str,
+    optimizer: torch.optim.Optimizer,
+    layouts: Layouts,
 ) -> None:
     """Create the optimizer state that these parameters had in the old layouts, without memory.
 
-    A tensor with the shape of its parameter is sharded like the parameter. Every rank gets the
+    A tensor that was sharded like its parameter is sharded like it again. Every rank gets the
     whole of any other tensor. The tensors are hollow, so only `reshard` may use them.
     """
-    slots = slots_in(layouts)
+    slots = slots_in(layouts, optimizer_name)
     on_device = {
         id(param)
         for group in optimizer.param_groups
@@ -570,13 +618,14 @@ def make_states(
     }
     for name, param in named:
         for key in slots.get(name, ()):
-            listed = layouts.find(f"{name}/{key}")
+            listed = layouts.find(label_of(optimizer_name, name, key))
             assert listed is not None
             layout = layouts.tensors[listed]
             grid, dtype = layout.grid, dtype_of(layout.dtype)
             if key in optimizer.state[param]:
                 continue
-            if grid.shape == tuple(param.shape):
+            was_like_param = grid.is_cut == layouts.grid_of_param(listed).is_cut
+            if was_like_param and grid.shape == tuple(param.shape):
                 tensor = torch.empty_like(param, dtype=dtype).detach()
             else:
                 # Most optimizers keep their step counter, which has no dims, on the CPU.

@@ -297,11 +297,16 @@ def groups_of(node: Node) -> list[Node]:
     return node[0][0]  # type: ignore[no-any-return]
 
 
-def labels_of(snapshot: StateSnapshot) -> dict[str, str]:
-    """Return a name for each tensor of the optimizer state that does not depend on positions.
+def label_of(optimizer: str, param: str, slot: str) -> str:
+    """Return the name of a value in the optimizer state, such as "model.weight/exp_avg of adam".
 
-    For "optimizer.state.3.exp_avg", this may be "model.layers.0.weight/exp_avg".
+    Several optimizers may train one parameter. Its name is everything before the last slash.
     """
+    return f"{param}/{slot} of {optimizer.replace('/', '.')}"
+
+
+def labels_of(snapshot: StateSnapshot) -> dict[str, str]:
+    """Return the `label_of` each tensor of the optimizer state, which depends on no position."""
     params: dict[str, list[str]] = {}
     labels = {}
     for key in snapshot.states:
@@ -309,7 +314,7 @@ def labels_of(snapshot: StateSnapshot) -> dict[str, str]:
         index, _, slot = rest.partition(".")
         if name not in params:
             params[name] = list(chain.from_iterable(names_of(snapshot.tree[name])))
-        labels[key] = f"{params[name][int(index)]}/{slot}"
+        labels[key] = label_of(name, params[name][int(index)], slot)
     return labels
 
 

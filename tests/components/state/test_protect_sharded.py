@@ -23,6 +23,7 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.state.moving import restore, shard_checks
 from resilient.state.moving.shard_checks import check_restored, difference_of
 from resilient.state.protect import Protected
+from resilient.state.snapshot import local_of
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 
@@ -167,6 +168,7 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     entries.state.context.checkpoint_directory = disk
     model.register_buffer("owner", torch.tensor([float(rank)]))
     entries.enter((1, 2, 1), model=model)
+    model.register_buffer("late", torch.full((2 + rank,), 7))
     entries.state.commit(1)
     # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
     entries.state.disk.survey(1, lists=False)
@@ -177,7 +179,7 @@ def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
 def test_an_export_has_the_buffers_of_rank_0(tmp_path: Path) -> None:
     run_ranks(tmp_path, 2, save_with_a_buffer_of_each_rank, str(tmp_path / "disk"))
     _, exported = read_object(tmp_path / "disk" / "step-00000001")
-    assert exported["owner"].item() == 0
+    assert exported["owner"].item() == 0 and exported["late"].tolist() == [7, 7]
 
 
 class Nested(torch.optim.SGD):
@@ -230,11 +232,123 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
 ) -> None:
     for nested, factored, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
         assert "model.0.weight/factors.0 is a tensor inside of other optimizer state" in nested
-        assert "model.0.weight/rows is a DTensor with another shape" in factored
+        assert "model.0.weight/rows of optimizer is a DTensor with another shape" in factored
         assert (
             "average.0.weight is a tensor of shape (" in average
             and "in an object that is not a module" in average
         )
+
+
+# ---------------------------------------------------------------- state that the tables do not list
+
+
+class Remembering(nn.Linear):
+    """Has a buffer that appears, one that grows, and one that stops sharing its memory."""
+
+    def __init__(self) -> None:
+        torch.manual_seed(1)
+        super().__init__(6, 4)
+        self.register_buffer("num_calls", None)
+        self.register_buffer("history", torch.zeros(1))
+        self.register_buffer("first", self.history.detach())
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.num_calls = torch.ones(1) if self.num_calls is None else self.num_calls + 1
+        self.history = torch.cat([self.history, self.num_calls])
+        return super().forward(x)
+
+
+class PlainMomentum(torch.optim.Optimizer):
+    """Keeps its momentum in a plain tensor: that of the local shard, or the whole one."""
+
+    def __init__(self, params: Iterable[Tensor], *, is_whole: bool) -> None:
+        super().__init__(params, {"is_whole": is_whole})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for param in self.param_groups[0]["params"]:
+            gathers = self.defaults["is_whole"] and isinstance(param, DTensor)
+            grad = param.grad.full_tensor() if gathers else local_of(param.grad)
+            update = self.state[param].setdefault("momentum", torch.zeros_like(grad))
+            update.mul_(0.9).add_(grad)
+            if gathers:
+                update = distribute_tensor(update, param.device_mesh, param.placements)
+            local_of(param).sub_(local_of(update), alpha=0.05)
+
+
+OPTIMIZERS: dict[str, Callable[[Any], dict[str, Any]]] = {
+    "shared parameters": lambda model: {
+        "adam": torch.optim.Adam(model.parameters(), 0.01),
+        "inner/adam": torch.optim.Adam([model.weight], 0.01, betas=(0.5, 0.9)),
+        "counting": CountingAdam(model.parameters()),
+    },
+    "whole momentum": lambda model: {"sgd": PlainMomentum(model.parameters(), is_whole=True)},
+    "local momentum": lambda model: {"sgd": PlainMomentum(model.parameters(), is_whole=False)},
+}
+
+
+def train_beside_plain_torch(rank: int, kind: str) -> list[str]:
+    """Make a step on each of several shardings, and return the refusal of each one, or ""."""
+    entries, resume_point, plain, refusals = Entries(rank), BEGINNING, Remembering(), []
+    of_plain, mesh = OPTIMIZERS[kind](plain), init_device_mesh("cpu", (2,))
+    for dim in (0, 0, 1, 0):
+        model = Remembering()
+        fully_shard(model, mesh=mesh, shard_placement_fn=lambda p, dim=dim: Shard(dim % p.ndim))
+        optimizers = OPTIMIZERS[kind](model)
+        enter = partial(entries.enter, (1, 2, 1), resume_point, model=model, **optimizers)
+        refusals.append(refusal(enter))
+        if not refusals[-1]:
+            for its_model, its_optimizers in ((model, optimizers), (plain, of_plain)):
+                its_model.zero_grad()
+                backward(its_model)
+                for optimizer in its_optimizers.values():
+                    optimizer.step()
+            entries.state.commit(resume_point.step + 1)
+            torch.testing.assert_close(whole(model), whole(plain), rtol=0, atol=1e-6)
+            torch.testing.assert_close(dict(model.named_buffers()), dict(plain.named_buffers()))
+        resume_point = entries.leave()
+    return refusals
+
+
+@pytest.mark.parametrize("kind", ["shared parameters", "whole momentum"])
+def test_state_from_after_protect_follows_to_another_sharding(kind: str, tmp_path: Path) -> None:
+    assert run_ranks(tmp_path, 2, train_beside_plain_torch, kind) == [[""] * 4] * 2
+
+
+def test_plain_state_of_a_shard_stays_on_its_mesh_and_survives_a_refusal(tmp_path: Path) -> None:
+    for lines in run_ranks(tmp_path, 2, train_beside_plain_torch, "local momentum"):
+        assert "model.weight/momentum of sgd is a plain tensor that differs" in lines.pop(2)
+        assert lines == [""] * 3
+
+
+def exchange_the_stages(rank: int) -> dict[str, float]:
+    """Only the first stage has a buffer in its root, and each layer gets one after `protect`."""
+    entries, resume_point = Entries(rank), BEGINNING
+    for stage in (rank, 1 - rank):
+        model = nn.ModuleDict({str(stage): nn.Linear(2, 2)})
+        model.register_buffer("offset", None if stage else torch.tensor(5.0 + rank))
+        if entries.enter((2, 1, 1), resume_point, model=model) == 0:
+            model[str(stage)].register_buffer("late", torch.tensor(1.0 + stage))
+            entries.state.commit(1)
+        resume_point = entries.leave()
+    return {name: its.item() for name, its in model.named_buffers()}
+
+
+def test_a_buffer_goes_only_to_its_own_stage(tmp_path: Path) -> None:
+    found = run_ranks(tmp_path, 2, exchange_the_stages)
+    assert found == [{"1.late": 2}, {"offset": 5, "0.late": 1}]
+
+
+def create_a_sharded_buffer(rank: int) -> str:
+    entries, model = Entries(rank), sharded_net()
+    entries.enter((1, 2, 1), model=model)
+    model.register_buffer("average", model[0].weight.detach().clone())
+    return refusal(lambda: entries.state.commit(1))
+
+
+def test_a_sharded_buffer_from_after_protect_is_refused(tmp_path: Path) -> None:
+    for line in run_ranks(tmp_path, 2, create_a_sharded_buffer):
+        assert "model.average is a DTensor that was created after job.protect()" in line
 
 
 # ---------------------------------------------------------------- the same mesh again
@@ -410,7 +524,7 @@ def test_all_ranks_refuse_a_state_that_was_restored_wrongly(tmp_path: Path) -> N
             "model.2.bias differs between the replicas on rank 0 and rank 1" in errors["parameter"]
         )
         assert "model.0.bias differs" in errors["order"]
-        assert "model.0.bias/step differs" in errors["state"]
+        assert "model.0.bias/step of optimizer differs" in errors["state"]
         assert "rank 1 lacks the optimizer state model.0.bias/exp_avg" in errors["lost"]
         assert "no rank has model.0[3:6]" in errors["missing"]
 

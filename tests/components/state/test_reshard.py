@@ -32,6 +32,7 @@ from resilient.state.moving import reshard
 from resilient.state.moving import sharding as chunk_tables
 from resilient.state.moving.sharding import exchange, layouts_of, make_states
 from resilient.state.moving.transfer import Link
+from resilient.state.objects.optimizers import label_of
 from resilient.state.snapshot import local_of
 from tests.components.ranks import run_ranks
 from tests.support.waiting import ENDLESS_S
@@ -59,12 +60,12 @@ def join(directory: Path, name: str, members: Sequence[int], process: int) -> in
 
 
 def tensors_of(module: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
-    """Parameters, buffers, and "name/key" for each tensor of a parameter's optimizer state."""
+    """Parameters, buffers, and each tensor of a parameter's optimizer state."""
     found: dict[str, Tensor] = dict(module.named_parameters(remove_duplicate=False))
     found.update(module.named_buffers(remove_duplicate=False))
     for name, param in module.named_parameters():
         slots = optimizer.state.get(param, {})
-        found.update((f"{name}/{key}", value) for key, value in slots.items())
+        found.update((label_of("adam", name, key), value) for key, value in slots.items())
     return found
 
 
@@ -203,7 +204,7 @@ def change(
     tables = max(gather(tables, None))  # new ranks have none
     model = build(2, *sizes)
     optimizer = torch.optim.AdamW(model.parameters())
-    make_states(model.named_parameters(), optimizer, layouts_of(tables))
+    make_states(model.named_parameters(), "adam", optimizer, layouts_of(tables))
     state = tensors_of(model, optimizer)
     reshard.reshard(layouts_of(tables), held, state, budget_bytes=600)  # boxes are cut and packed
     for name, tensor in old_state.items():  # the old state is as it was
@@ -286,7 +287,7 @@ def test_another_layout(tmp_path, old, new, keepers) -> None:
     after = [bits for _, bits in results if bits is not None]
     assert len(before) == len(old[2]) and len(after) == len(new[2])
     expected = before[0]
-    assert "1.up.weight/exp_avg_sq" in expected and "2.scale/step" in expected
+    assert "1.up.weight/exp_avg_sq of adam" in expected and "2.scale/step of adam" in expected
     for bits_of_rank in [*before, *after]:
         assert bits_of_rank.keys() == expected.keys()
         for name in expected:
@@ -344,7 +345,7 @@ def tied(rank: int) -> None:
     model = Tied()
     optimizer = train(model)
     state = tensors_of(model, optimizer)
-    assert "head.weight" in state and "head.weight/step" not in state
+    assert "head.weight" in state and "head.weight/step of adam" not in state
     tables = exchange(state)
     assert set(layouts_of(tables).tensors) == {f"embed.weight{k}" for k in KEYS}
     other = tensors_of(model, optimizer)
@@ -358,7 +359,7 @@ def tied(rank: int) -> None:
     if not rank:
         stage["embed"] = nn.Embedding(50, 8)
     fresh = torch.optim.AdamW(stage.parameters())
-    make_states(stage.named_parameters(), fresh, layouts_of(tables))
+    make_states(stage.named_parameters(), "adam", fresh, layouts_of(tables))
     split = tensors_of(stage, fresh)
     assert set(split) == {f"{('embed', 'head')[rank]}.weight{k}" for k in KEYS}
     reshard.reshard(layouts_of(tables), {} if rank else {0: dict(state)}, split)
@@ -367,7 +368,7 @@ def tied(rank: int) -> None:
         assert torch.equal(got, state[f"embed.weight{key}"])
 
 
-KEYS = ("", "/exp_avg", "/exp_avg_sq", "/step")
+KEYS = ("", "/exp_avg of adam", "/exp_avg_sq of adam", "/step of adam")
 
 
 def test_a_tied_weight_moves_once_and_can_be_untied(tmp_path) -> None:

@@ -690,6 +690,31 @@ def fsdp_with_buffers(job):
     return fit(job, sharded(net(nn.BatchNorm1d(8), nn.Dropout(0.3))))
 
 
+class Counting(nn.Module):
+    """Counts its calls in a buffer that its first call creates."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("num_calls", None)
+
+    def forward(self, x):
+        self.num_calls = x.new_ones(()) if self.num_calls is None else self.num_calls + 1
+        return x
+
+
+@row("rank=1,step=14", is_stopped=True)
+def fsdp_with_a_late_buffer_and_two_optimizers_of_one_layer(job):
+    model, loader = sharded(net(Counting())), job.loader(Points(), 4)
+    first, second = adam(model), torch.optim.Adam(model[0].parameters(), betas=(0.5, 0.9))
+    job.protect(model=model, loader=loader, first=first, second=second)
+    for _ in job.epochs(3):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            second.step()
+            update(first)
+    return {"model": model, "first": first, "second": second}
+
+
 class Tied(nn.Module):
     """Has two layers with one weight, a recomputed layer, and a parameter without a gradient."""
 
