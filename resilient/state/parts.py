@@ -44,6 +44,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
             some time in the job.
         shapes: the whole shape of each tensor of the optimizer state that is a DTensor.
         owners: the ranks of each object that only some ranks protect; see owners.py.
+        devices: the type of the device of each buffer that is not on the CPU.
     """
 
     mesh: Mesh = (1, 1, 1)
@@ -55,6 +56,7 @@ class Placement(msgspec.Struct, frozen=True, array_like=True):
     was_resized: bool = False
     shapes: dict[str, tuple[int, ...]] = {}
     owners: dict[str, tuple[int, ...]] = {}
+    devices: dict[str, str] = {}
 
     @property
     def world_size(self) -> int:
@@ -80,7 +82,8 @@ def as_part(snapshot: StateSnapshot, placement: Placement, names: Node) -> State
         names: see NAMES.
     """
     shapes = {key: tuple(its.shape) for key, its in snapshot.states.items() if is_dtensor(its)}
-    placement = msgspec.structs.replace(placement, shapes=shapes)
+    devices = {key: its.device.type for key, its in snapshot.buffers.items() if not its.is_cpu}
+    placement = msgspec.structs.replace(placement, shapes=shapes, devices=devices)
     tree = {**snapshot.tree, PLACEMENT_KEY: placement, NAMES: names}
     tensors: Tensors = {name: local_tensor(its) for name, its in snapshot.flatten().items()}
     return StateSnapshot.unflatten(snapshot.step, tree, tensors)

@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
-from resilient.protocol.model import StateCopy
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
+from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot, ToHost
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_hardware
@@ -174,3 +175,21 @@ def test_copies_go_on_while_the_device_computes(figure: Figure) -> None:
     figure("compute alone", 1000 * compute_s, "ms")
     figure("both together", 1000 * both_s, "ms")
     assert both_s <= longer_s + MAX_STRETCH * shorter_s
+
+
+@pytest.mark.gpu
+def test_a_buffer_from_after_protect_returns_from_the_host_to_its_device() -> None:
+    """Its module has no parameter that could show the device."""
+    old, model = Protected(), torch.nn.Identity()
+    alone = {"rank": 0, "world_size": 1}
+    old.protect({"model": model}, resume_point=ResumePoint(ResumeKind.INITIAL, 0), **alone)
+    for device in ("cpu", "cuda"):
+        model.register_buffer(f"on_{device}", torch.ones(2, device=device))
+    old.commit(1)
+    (part,) = old.sources.parts()
+    part.buffers = {name: its.cpu() for name, its in part.buffers.items()}
+    new, model = Protected(), torch.nn.Identity()
+    new.sources.borrowed = [part]
+    new.protect({"model": model}, resume_point=ResumePoint.in_memory(1, (0,)), **alone)
+    found = {name: (its.device.type, its.tolist()) for name, its in model.named_buffers()}
+    assert found == {"on_cpu": ("cpu", [1, 1]), "on_cuda": ("cuda", [1, 1])}

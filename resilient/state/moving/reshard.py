@@ -17,7 +17,6 @@ from resilient.state.encoding import (
     Node,
     decode,
     dtype_name,
-    dtype_of,
     encode,
     node_of_tensor,
     tensor_of_node,
@@ -25,18 +24,16 @@ from resilient.state.encoding import (
 )
 from resilient.state.fingerprint import checksums_of
 from resilient.state.gather import gather, gather_distinct, gather_words
-from resilient.state.moving import reshard_plan, shard_checks
+from resilient.state.moving import late_buffers, reshard_plan, shard_checks
 from resilient.state.moving.reshard_plan import ReshardPlan
 from resilient.state.moving.sharding import (
     Layouts,
     State,
     StateTensor,
-    WholeBuffer,
     classes_of,
     exchange,
     layouts_of,
     make_states,
-    with_buffers,
     with_states,
 )
 from resilient.state.moving.transfer import BUDGET_BYTES, Boxes, Link, Moved, carry_out
@@ -56,6 +53,7 @@ def assemble(
     link: Link,
     nodes: Sequence[int],
     give_up: Callable[[], None],
+    note: Callable[[str], None],
 ) -> StateSnapshot:
     """Fill the tensors of the objects from the old parts, and return the new part. Collective.
 
@@ -64,6 +62,7 @@ def assemble(
         source: the rank that provides everything that cannot be divided, such as the position in
             the data, schedulers and learning rates.
         nodes, give_up: see `reshard`.
+        note: is called with each line that the user should read.
 
     Raises:
         ConfigError: the objects have other names or shapes than before, or nothing says how some
@@ -81,13 +80,12 @@ def assemble(
     old = layouts_of(placement.tables)
     shards = classes_of(old, placement.world_size)
     states, values = _gather_states(registry, parts, old, group)
-    buffers = _gather_buffers(parts, old, shards, group)
-    # If the tables list a buffer that this rank lacks, then it belongs to another pipeline stage.
-    own = registry.read_buffers()
-    names = [name for name, _, _ in buffers if name in own or old.find(name) is None]
-    old = with_buffers(with_states(old, states), buffers)
-    forms = {name: old.tensors[name] for name in names}
-    registry.fit_buffers({k: (dtype_of(its.dtype), its.grid.shape) for k, its in forms.items()})
+    old, left_out = late_buffers.prepare(registry, parts, with_states(old, states), shards, group)
+    if left_out and link.host.rank() == 0:
+        note(
+            "these buffers were created or resized after job.protect(), and differ between the "
+            f"ranks, so they cannot be resharded, and begin again: {_some(left_out)}"
+        )
     for entry in registry.optimizers:
         entry.optimizer.state.clear()
         named = list(zip(entry.names, entry.params, strict=True))
@@ -98,6 +96,8 @@ def assemble(
                 entry.optimizer.state[param][slot] = unpack(node, shard_checks.no_tensor)
     held = {shards.index(shard): _tensors_of(parts.pop(shard), old) for shard in list(parts)}
     new = shard_checks.state_of(registry, with_optimizers=True)
+    for name in left_out:
+        new.pop(name, None)
     reshard(old, held, new, group, nodes=nodes, link=link, give_up=give_up)
     snapshot = StateSnapshot(step, tree, registry.parameters)
     snapshot.others = {key: tensor_of_node(node) for key, node in others.items()}
@@ -190,36 +190,6 @@ def _check_unplaced(parts: Sequence[tuple[list[str], dict[str, list[int]]]], old
                     "so it cannot be resharded: continue on the same mesh, or let the optimizer "
                     "create a DTensor, as torch.zeros_like(parameter) does"
                 )
-
-
-def _gather_buffers(
-    parts: Mapping[int, StateSnapshot], old: Layouts, shards: Sequence[int], group: Any
-) -> dict[WholeBuffer, list[int]]:
-    """Return the old ranks that have each buffer which is not divided. Collective.
-
-    Args:
-        shards: the shard of each old rank.
-    """
-    own = [
-        [
-            WholeBuffer(name, dtype_name(its.dtype), (*its.shape,))
-            for name, its in part.buffers.items()
-            if not old.is_cut(name)
-        ]
-        for part in parts.values()
-    ]
-    # The shards of a stage have equal lists, which are sent and decoded only once.
-    all_lists = gather_distinct([msgspec.msgpack.encode(own)], group)[0]
-    decoder = msgspec.msgpack.Decoder(list[tuple[WholeBuffer, ...]])
-    decoded = {data: decoder.decode(data) for data in set(all_lists)}
-    by_shard: dict[int, tuple[WholeBuffer, ...]] = {}
-    for numbers, data in zip(gather(encode([*parts]), group), all_lists, strict=True):
-        by_shard.update(zip(decode(numbers), decoded[data], strict=True))
-    holders: dict[WholeBuffer, list[int]] = {}
-    for rank, shard in enumerate(shards):
-        for buffer in by_shard[shard]:
-            holders.setdefault(buffer, []).append(rank)
-    return holders
 
 
 def _tensors_of(part: StateSnapshot, old: Layouts) -> Tensors:

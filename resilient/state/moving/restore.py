@@ -49,7 +49,7 @@ from resilient.state.small.rank_state import (
     record_of,
     without_generators,
 )
-from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot
+from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot, on_device
 
 
 class RankOptions(NamedTuple):
@@ -285,7 +285,7 @@ class Restoration:
             for rank, offer in by_rank.items()
         }
         if self._is_new_mesh or (self.placement.tables and len(versions) > 1):
-            part = self._assemble(parts, versions[min(versions)], holdings.give_up)
+            part = self._assemble(parts, versions[min(versions)], holdings.give_up, note)
         else:
             part = self._get_whole(parts, chosen, holdings.give_up_own)
             self._take_owners(placement_of(part.tree).owners)
@@ -318,7 +318,11 @@ class Restoration:
         self._take_owners(msgspec.msgpack.decode(next(filter(None, found)), type=Owners))
 
     def _assemble(
-        self, parts: dict[int, StateSnapshot], source: int, give_up: Callable[[], None]
+        self,
+        parts: dict[int, StateSnapshot],
+        source: int,
+        give_up: Callable[[], None],
+        note: Callable[[str], None],
     ) -> StateSnapshot:
         """Return the part of this rank on a new mesh; see `assemble`.
 
@@ -332,7 +336,9 @@ class Restoration:
         }
         for shard in parts:
             parts[shard] = without(parts[shard], names)
-        part = assemble(registry, parts, source, self._group, self._link, self._nodes, give_up)
+        part = assemble(
+            registry, parts, source, self._group, self._link, self._nodes, give_up, note
+        )
         if not self.old_owners:
             return part
         holders: dict[int, list[int]] = {}
@@ -452,7 +458,10 @@ class Restoration:
         """
         old, registry = placement_of(part.tree), self._registry
         tree = {key: its for key, its in part.tree.items() if key not in (PLACEMENT_KEY, NAMES)}
-        snapshot = replace(part, tree=tree)
+        # The modules cannot say on which device a buffer belongs that they have not created yet.
+        absent = (old.devices.keys() & part.buffers.keys()) - registry.read_buffers().keys()
+        late = {key: on_device(part.buffers[key], old.devices[key]) for key in absent}
+        snapshot = replace(part, tree=tree, buffers=part.buffers | late)
         registry.restore(snapshot, old.shapes)
         if self.placement.tables:
             shard_checks.check_restored(registry, self.placement, snapshot, self._group)

@@ -11,7 +11,7 @@ are the names in the whole model ("layers.7.weight"), parameters and their optim
 to another pipeline stage.
 
 The tables are made in `protect`. Optimizer state and plain buffers may appear or change later, so
-each part describes these itself: see `with_states` and `with_buffers`.
+each part describes these itself: see `with_states` and late_buffers.py.
 """
 
 from __future__ import annotations
@@ -536,30 +536,6 @@ def with_states(layouts: Layouts, states: Iterable[StateTensor]) -> Layouts:
             grid = whole[key]
         tensors.setdefault(name, TensorLayout(dtype, dtype_of(dtype).itemsize, grid))
     return Layouts(tensors, layouts.aliases)
-
-
-class WholeBuffer(NamedTuple):
-    """A buffer that is not divided among the ranks, as a part has it."""
-
-    name: str
-    dtype: str
-    shape: tuple[int, ...]
-
-
-def with_buffers(layouts: Layouts, holders: Mapping[WholeBuffer, Sequence[int]]) -> Layouts:
-    """Return the sharding with these buffers, in place of what the tables say about them.
-
-    Args:
-        holders: the ranks that have each buffer, ascending. If the forms of a buffer differ, that
-            of the lowest rank counts.
-    """
-    tensors = dict(layouts.tensors)
-    shared: dict[tuple[int, ...], Holders] = {}
-    for (name, dtype, shape), ranks in sorted(holders.items(), key=lambda its: -its[1][0]):
-        splits = [Even(size, 1) for size in shape]
-        grid = Grid(splits, shared.setdefault(tuple(ranks), Holders([ranks])))
-        tensors[name] = TensorLayout(dtype, dtype_of(dtype).itemsize, grid)
-    return Layouts(tensors, {k: its for k, its in layouts.aliases.items() if k not in tensors})
 
 
 def classes_of(layouts: Layouts, world_size: int) -> list[int]:

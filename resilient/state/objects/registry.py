@@ -510,26 +510,13 @@ class ProtectedObjects:
             entry.look_again()
         self._name_trained()
 
-    def fit_buffers(self, forms: Mapping[str, tuple[torch.dtype, tuple[int, ...]]]) -> None:
-        """Give the modules the buffers that were created or resized after `protect`.
-
-        Args:
-            forms: the dtype and the shape of each buffer. Its values are undefined if it had
-                another form. A buffer is left out if another pipeline stage has its module.
-        """
-        slots = {buffer.key: buffer for buffer in self._buffers}
-        for key, (dtype, shape) in forms.items():
-            if (slot := slots.get(key) or self._find_slot(key)) is None:
-                continue
-            mine = module_buffers(slot.owner).get(slot.attribute)
-            if mine is None or (_mesh_of(mine) is None and (mine.dtype, mine.shape) != forms[key]):
-                _write_buffer(slot, torch.empty(shape, dtype=dtype), self._device)
-            if key not in slots:
+    def set_buffer(self, key: str, tensor: Tensor) -> None:
+        """Create or replace a buffer, unless another pipeline stage has its module."""
+        known = next((its for its in self._buffers if its.key == key), None)
+        if slot := known or self._find_slot(key):
+            module_buffers(slot.owner)[slot.attribute] = tensor
+            if known is None:
                 self._buffers.append(slot)
-
-    @property
-    def _device(self) -> torch.device | None:
-        return next((its.device for its in self.parameters.values()), None)
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         """Return the local tensor of a parameter. Raise ConfigError if it has another form."""
@@ -582,7 +569,7 @@ class ProtectedObjects:
             for key, param in self.parameters.items():
                 take_over(param, snapshot.parameters[key])
             for key, slot in slots.items():
-                _write_buffer(slot, snapshot.buffers[key], None)
+                _write_buffer(slot, snapshot.buffers[key])
         for name, path, owner in self._extra:
             if (label := f"{name}.{path}._extra_state") in snapshot.tree:  # see `of_some`
                 owner.set_extra_state(self._unpack(snapshot, label))
@@ -662,13 +649,11 @@ def _state_dict_names(
         yield from _state_dict_names(f"{prefix}{attribute}.", child, names)
 
 
-def _write_buffer(slot: _Buffer, saved: Tensor, device: torch.device | None) -> None:
-    """Restore a buffer. `device` is that of a new buffer whose module has no parameters."""
+def _write_buffer(slot: _Buffer, saved: Tensor) -> None:
     buffers = module_buffers(slot.owner)
     mine = local_tensor(buffers.get(slot.attribute))
     if mine is None or mine.shape != saved.shape or mine.dtype != saved.dtype:
-        like = next(slot.owner.parameters(), None) if mine is None else mine
-        device = device if like is None else like.device
-        buffers[slot.attribute] = saved.detach().to(device, copy=True)
+        like = next(slot.owner.parameters(), saved) if mine is None else mine
+        buffers[slot.attribute] = saved.detach().to(like.device, copy=True)
     elif mine.data_ptr() != saved.data_ptr() or mine.device != saved.device:
         mine.copy_(saved)

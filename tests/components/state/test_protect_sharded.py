@@ -339,6 +339,36 @@ def test_a_buffer_goes_only_to_its_own_stage(tmp_path: Path) -> None:
     assert found == [{"1.late": 2}, {"offset": 5, "0.late": 1}]
 
 
+def shard_replicas_with_their_own_buffers(rank: int) -> tuple[dict[str, Any], list[str], str]:
+    """Return the buffers on the new mesh, the notes, and the refusal of a model with another
+    buffer."""
+    entries, notes = Entries(rank), []
+    entries.state.context.note = notes.append
+    old, other, new = net(), sharded_net(), sharded_net()
+    for model in (old, other, new):
+        model.register_buffer("grown", torch.zeros(1))
+        model.register_buffer("fixed", torch.zeros(2 if model is other else 1))
+    entries.enter((1, 2, 1), model=old)
+    old.grown = torch.ones(2 + rank)
+    old.register_buffer("equal", torch.ones(2))
+    old.register_buffer("local", torch.tensor(rank))
+    old.register_buffer("single", torch.ones(1) if rank else None)
+    entries.state.commit(1)
+    line = refusal(lambda: entries.enter((1, 2, 1), entries.leave(), model=other))
+    notes.clear()
+    entries.enter((1, 2, 1), entries.leave(), model=new)
+    return {name: its.tolist() for name, its in new.named_buffers()}, notes, line
+
+
+def test_no_rank_gets_a_late_buffer_that_may_belong_to_another_one(tmp_path: Path) -> None:
+    found = run_ranks(tmp_path, 2, shard_replicas_with_their_own_buffers)
+    for buffers, _, line in found:
+        assert buffers == {"grown": [0], "fixed": [0], "equal": [1, 1]}
+        assert "model.fixed was of shape (1,) and is now of shape (2,)" in line
+    (note,) = [note for _, notes, _ in found for note in notes]
+    assert note.endswith("begin again: model.grown, model.local, model.single")
+
+
 def create_a_sharded_buffer(rank: int) -> str:
     entries, model = Entries(rank), sharded_net()
     entries.enter((1, 2, 1), model=model)
