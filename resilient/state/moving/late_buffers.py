@@ -48,9 +48,7 @@ def prepare(
     Returns:
         The old sharding with these buffers, and the names of those that are left out.
     """
-    own = msgspec.msgpack.encode({shard: _describe(its, old) for shard, its in parts.items()})
-    decoder = msgspec.msgpack.Decoder(dict[int, dict[str, _LateBuffer]])
-    reports = [its for data in set(gather(own, group)) for its in decoder.decode(data).items()]
+    reports = _gather_reports(parts, old, group)
     late = {name for _, buffers in reports for name in buffers}
     tensors = {name: its for name, its in old.tensors.items() if name not in late}
     left_out, present = [], registry.read_buffers()
@@ -69,6 +67,15 @@ def prepare(
             registry.set_buffer(name, on_device(empty, buffer.device))
     aliases = {name: its for name, its in old.aliases.items() if name not in late}
     return Layouts(tensors, aliases), left_out
+
+
+def _gather_reports(
+    parts: Mapping[int, StateSnapshot], old: Layouts, group: Any
+) -> list[tuple[int, dict[str, _LateBuffer]]]:
+    """Return the shard and the late buffers of each part that any rank has. Collective."""
+    own = msgspec.msgpack.encode({shard: _describe(its, old) for shard, its in parts.items()})
+    decoder = msgspec.msgpack.Decoder(dict[int, dict[str, _LateBuffer]])
+    return [its for data in set(gather(own, group)) for its in decoder.decode(data).items()]
 
 
 def _describe(part: StateSnapshot, old: Layouts) -> dict[str, _LateBuffer]:
