@@ -1,4 +1,5 @@
-"""What a training process and the launcher both must know. Begin to read at wire.py.
+"""The values and messages that training processes share with the launcher. Begin to read at
+wire.py.
 
     model.py, ranks.py, activity.py   the values that both sides use
     events.py                         what the coordinator is told, and what it asks for

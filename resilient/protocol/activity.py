@@ -1,4 +1,4 @@
-"""What the training thread of a worker does. The agent finds hangs from these values."""
+"""Describes the activity of a training thread. The agent finds hangs from these values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Activity(IntEnum):
 
 
 class Sight(NamedTuple):
-    """One observation of a worker's training thread, which the watcher has made.
+    """The watcher's observation of a worker's training thread.
 
     Attributes:
         looked_s: the time of this look; 0 if there was none yet.

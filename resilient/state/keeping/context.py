@@ -24,7 +24,7 @@ def _no_group() -> None:
 
 @dataclass(eq=False)
 class RankContext:
-    """What all parts of `Protected` know of their process and its generation.
+    """The rank, the peers and the options of this process, for all parts of `Protected`.
 
     Attributes:
         page, note, memory_checkpoints, checkpoint_directory: see `Protected`.

@@ -83,7 +83,7 @@ class NodeConfig(Struct, frozen=True):
 
 
 class NodeArrival(Struct, frozen=True):
-    """What an agent finds out before it first tries to register.
+    """The facts that an agent finds out before it first tries to register.
 
     Attributes:
         unfit_s: when a health check first kept this node from joining the job.
@@ -149,7 +149,7 @@ class Fencing(Struct, frozen=True):
 
 
 class Leadership(Struct, frozen=True):
-    """Who leads, and what this node has exchanged with the leaders.
+    """The current leader, and this node's exchanges with the leaders.
 
     Attributes:
         own_term: the term in which this node leads; None if it does not lead.
@@ -243,7 +243,7 @@ class Inventory(Struct, frozen=True):
 
 
 class Reentry(Struct, frozen=True):
-    """What the node needs for ranks that must continue in new processes.
+    """The node's records of the ranks that must continue in new processes.
 
     Attributes:
         errors: the type and the frame of each error that a process has raised when it called the

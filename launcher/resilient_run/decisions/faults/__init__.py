@@ -1,1 +1,1 @@
-"""What a fault means: its root cause, and who is to blame. Begin to read at policy.py."""
+"""Finds the root cause of a fault, and its rank or node. Begin to read at policy.py."""

@@ -1,1 +1,1 @@
-"""Who can be in the next generation, and at which place. Begin to read at next_members.py."""
+"""Chooses the members of the next generation and their ranks. Begin to read at next_members.py."""
