@@ -103,6 +103,8 @@ def main(job):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     job.protect(model=model, optimizer=optimizer)
     for step in range(job.step, 6):
+        if "wait in gloo" in sys.argv:
+            dist.all_reduce(torch.ones(1))
         dist.all_reduce(inputs := torch.ones(2, 8, device=job.device), group=group)
         model(inputs).sum().backward()
         optimizer.step()
@@ -120,7 +122,10 @@ def test_the_same_holds_for_a_script_that_binds_and_splits_its_groups(
 ):
     """Its preamble has already started NCCL, which then reads its variables for the last time."""
     more = ("in the split",) if IS_NEW and not IS_PREVIEW else ()  # only a revocation ends a split
-    run = launch(script=launcher.script(OWN_GROUPS), arguments=more, num_ranks=2).wait()
+    # Without a revocation, the aborts of a split group and of its parent can wait for each other
+    # if a kernel hangs. See "Revoking" in docs/internals/nccl.md.
+    arguments = ("wait in gloo",) if IS_PREVIEW else more
+    run = launch(script=launcher.script(OWN_GROUPS), arguments=arguments, num_ranks=2).wait()
     assert run.code == 0 and run.generations - 2 == num_deaths(run) == 1 + len(more), run.text()
     assert run.stderr.count("cannot be revoked") == IS_PREVIEW, run.text()
     (line,) = re.findall("training on cuda .*", run.stderr)
