@@ -27,17 +27,13 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
+from resilient.state.boxes import Even
+from resilient.state.manifest import entry_of
 from resilient.state.moving import reshard
-from resilient.state.moving.reshard_plan import (
-    Even,
-    Grid,
-    Holders,
-    TensorLayout,
-    World,
-    plan,
-    whole,
-)
-from resilient.state.moving.sharding import exchange, layouts_of
+from resilient.state.moving.reshard_plan import Grid, Holders, TensorLayout, World, plan, whole
+from resilient.state.moving.sharding import exchange
+from resilient.state.parts import Part, as_part
+from resilient.state.snapshot import StateSnapshot
 
 # ---------------------------------------------------------------- the transfer
 
@@ -59,9 +55,7 @@ def shapes_of(num_bytes: int) -> dict[str, tuple[int, ...]]:
     return {f"{i}.{name}": shape for i in range(num_layers) for name, shape in layer.items()}
 
 
-def laid_out(
-    shapes: Mapping[str, tuple[int, ...]], ranks: Sequence[int], dim: int
-) -> dict[str, torch.Tensor]:
+def laid_out(shapes: Mapping[str, tuple[int, ...]], ranks: Sequence[int], dim: int) -> Part:
     """Shard the tensors evenly over these ranks, along `dim` or else along their last dimension."""
     mesh = DeviceMesh("cpu", list(ranks))
     found: dict[str, torch.Tensor] = {}
@@ -76,7 +70,8 @@ def laid_out(
         found[name] = DTensor.from_local(
             local, mesh, [Shard(cut)], run_check=False, shape=torch.Size(shape), stride=stride
         )
-    return found
+    entries = {name: entry_of(name, its, "parameters") for name, its in found.items()}
+    return as_part(StateSnapshot(0, parameters=found, entries=entries))
 
 
 def plain(sends: Mapping[int, int], receives: Mapping[int, int], num_copied: int) -> float:
@@ -124,13 +119,13 @@ def compare(
     num_turns: int,
 ) -> None:
     rank = dist.get_rank()
-    before, after = laid_out(shapes, *old), laid_out(shapes, *new)
-    tables = exchange(before)
+    before, after, group = laid_out(shapes, *old), laid_out(shapes, *new), dist.group.WORLD
+    layouts = exchange({rank: before.manifest}, group)
     where = {r: (r,) for r in old[0]}
     sends, receives = between(
         plan(
-            layouts_of(tables).tensors,
-            layouts_of(exchange(after)).tensors,
+            layouts.tensors,
+            exchange({rank: after.manifest}, group).tensors,
             World([0] * dist.get_world_size(), where),
             rank,
         )
@@ -142,8 +137,8 @@ def compare(
         theirs_s = plain(sends, receives, num_copied)
         dist.barrier()
         start_s = time.perf_counter()
-        held = {rank: dict(before)} if rank in old[0] else {}
-        moved = reshard.reshard(layouts_of(tables), held, after)
+        held = {rank: dict(before.tensors)} if rank in old[0] else {}
+        moved = reshard.reshard(layouts, held, after, group)
         dist.barrier()
         ours_s = time.perf_counter() - start_s
         num_copied = moved.copied_bytes

@@ -46,11 +46,11 @@ from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights, starts
 from resilient.setup.build import modules_in
 from resilient.state.gather import group_of, make_own_group
+from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
 from resilient.state.objects.optimizers import KeptGradients
-from resilient.state.parts import MIN_ID_OF_TABLES, Mesh
-from resilient.state.places.checkpoint_reader import newest_tree
+from resilient.state.places.checkpoint_reader import newest_objects
 from resilient.state.small.rng import Generators, seed_rank
 from resilient.stderr import say
 from resilient.torch_private import ddp, gloo
@@ -114,7 +114,7 @@ class TrainCall:
     def first_world_size(self) -> int:
         context, first = self.context, self.context.first_call
         if not first.world_size:
-            first.world_size = self._saved_tree.get(first_call.NAME, {}).get("world_size", 0)
+            first.world_size = self._saved_objects.get(first_call.NAME, {}).get("world_size", 0)
         return first.world_size or context.first_world_size
 
     def seed_generators(self, unseeded: Collection[str], seed_of_start: int) -> None:
@@ -129,7 +129,7 @@ class TrainCall:
             seed_of_start = TRIAL_SEED
             unseeded = unseeded if self.generation_context.generation else Generators._fields
         if not first.seed:
-            first.seed = self._saved_tree.get(first_call.NAME, {}).get("seed") or seed_of_start
+            first.seed = self._saved_objects.get(first_call.NAME, {}).get("seed") or seed_of_start
         seed_rank(first.seed, self.generation_context.rank, unseeded)
 
     @property
@@ -142,15 +142,15 @@ class TrainCall:
         has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
         if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
             return None
-        context, on_disk = self.context, self._saved_tree
+        context, on_disk = self.context, self._saved_objects
         return choices.choose_once(context, self.generation_context, on_disk, name, choose)
 
     @functools.cached_property
-    def _saved_tree(self) -> dict[str, Any]:
+    def _saved_objects(self) -> dict[str, Any]:
         """The metadata of the newest checkpoint up to the resume point, or {}. Scripts need some of
         its values before `protect` restores them."""
         checkpoints, step = self.context.checkpoints, self.generation_context.resume_point.step
-        return newest_tree(checkpoints.directory, step) if checkpoints and step else {}
+        return newest_objects(checkpoints.directory, step) if checkpoints and step else {}
 
     @property
     def _has_stages(self) -> bool:
@@ -229,7 +229,7 @@ class TrainCall:
             generation_context.is_first_of_replica,
             context.exact,
             context.first_world_size,
-            self._saved_tree,
+            self._saved_objects,
             lambda: context.streams.claim(hooks.name),
             context.protected.changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
@@ -414,14 +414,21 @@ class TrainCall:
         if is_fully_sharded(objects.values(), generation_context.world_size):
             if context.exact:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
-        elif context.parallel is None:
-            # A script may leave FSDP2 out if only a single rank is left.
-            old = generation_context.resume_point, context.protected.live.placement
-            if all(its.sharding_id < MIN_ID_OF_TABLES for its in old):
-                return None
+        elif context.parallel is None and not self._is_rest_of_mesh():
+            return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"])
         return generation_context.mesh or (1, generation_context.world_size, 1)
+
+    def _is_rest_of_mesh(self) -> bool:
+        """Return whether this is the only rank that is left of a mesh. Its script may leave FSDP2
+        out until the job grows again."""
+        protected, point = self.context.protected, self.generation_context.resume_point
+        if self.generation_context.world_size > 1:
+            return False
+        parts = protected.sources.newest_parts(point.step, point.sharding_id).values()
+        old = protected.live.placement, *(its.manifest.placement for its in parts)
+        return any(its.has_mesh for its in old)
 
     def _end_fills(self, objects: dict[str, Any], mesh: Mesh | None) -> None:
         """Drop the fills of the protected parameters, because all of these are restored next."""

@@ -16,17 +16,18 @@ import torch
 import torch.distributed as dist
 
 from resilient.protocol.model import ResumePoint
+from resilient.state.manifest import Manifest, Metadata
 from resilient.state.moving.routes import Route
 from resilient.state.moving.transfer import Link, copy_parts
+from resilient.state.parts import Part
 from resilient.state.protect import Protected
-from resilient.state.snapshot import StateSnapshot
 
 _TIMEOUT = timedelta(minutes=30)
 """Timeout of the process group. If there is a fault, an abort ends the transfer much earlier."""
 
 
 _ROUTES = {0: Route([0], [1])}
-_RECORDS = "records of ranks"  # the only key in the tree of the last message
+_RECORDS = "records of ranks"  # the only object in the last message
 
 
 def _pair(store: dist.Store, donor: int, rank: int, state: Protected) -> Link:
@@ -44,9 +45,8 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
     """
     pair = _pair(store, donor, 0, state)
     parts = state.sources.newest_parts(resume_point.step, resume_point.sharding_id)
-    records = StateSnapshot(
-        resume_point.step, {_RECORDS: state.rank_state.offer(resume_point.step)}
-    )
+    offered = Metadata({_RECORDS: state.rank_state.offer(resume_point.step)})
+    records = Part(Manifest(resume_point.step), offered, {})
     state.rank_state.borrowed.clear()  # the agent lends them again
     for part in [*parts.values(), records]:
         copy_parts({0: part}, _ROUTES, pair)
@@ -62,8 +62,9 @@ def take(store: dist.Store, donor: int, state: Protected, check: Callable[[], No
     """
     check()
     pair = _pair(store, donor, 1, state)
-    while list((part := copy_parts({}, _ROUTES, pair)[0]).tree) != [_RECORDS]:
+    while list((part := copy_parts({}, _ROUTES, pair)[0]).metadata.objects) != [_RECORDS]:
         state.sources.borrowed.append(part)
-    state.rank_state.borrowed.extend((part.step, data) for data in part.tree[_RECORDS])
+    records = part.metadata.objects[_RECORDS]
+    state.rank_state.borrowed.extend((part.manifest.step, data) for data in records)
     pair.host.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

@@ -12,13 +12,13 @@ So does a worker that gets another rank than its preamble has read.
 from __future__ import annotations
 
 import contextlib
+import mmap
 import multiprocessing
 import os
 import sys
 from pathlib import Path
-from typing import Any
 
-import torch
+import msgspec
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
@@ -28,10 +28,20 @@ from resilient.process.agent_client import AgentClient
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
-from resilient.state.encoding import decode, encode
+from resilient.state.places.part_files import PartImage, as_tail, read_image, tail_of
 from resilient.state.small.rng import Generators
-from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
+
+
+class _Continuation(msgspec.Struct, frozen=True):
+    """The end of the file for the new program. `images` has the start and the end of each part."""
+
+    order: bytes
+    page_fd: int
+    step: int
+    generators: Generators | None
+    records: list[tuple[int, bytes]]
+    images: list[tuple[int, int]]
 
 
 def start_again(
@@ -51,19 +61,19 @@ def start_again(
         be written. Otherwise the call does not return.
     """
     handover = client.handover
-    path = Path(handover.directory, "state.pt")
+    path = Path(handover.directory, "state")
     page_fd = -1 if predecessor is None else predecessor.fd
     # The preamble may have seeded the generators with its rank.
     generators = None if preamble.is_stale(order) else context.first_random_state
-    meta: list[Any] = [wire.encode(order), page_fd, context.step, generators]
     try:
-        parts = (
-            context.protected.sources.parts()
-        )  # also those of older steps, which may still be needed
-        meta.append([[part.step, part.tree] for part in parts])
-        meta.append(context.protected.rank_state.borrowed)
-        tensors = [{key: its.detach().cpu() for key, its in p.flatten().items()} for p in parts]
-        torch.save([torch.frombuffer(bytearray(encode(meta)), dtype=torch.uint8), *tensors], path)
+        with open(path, "wb") as file:
+            # The parts of older steps may still be needed, too.
+            images = [PartImage(its).write(file) for its in context.protected.sources.parts()]
+            records = context.protected.rank_state.borrowed
+            rest = _Continuation(
+                wire.encode(order), page_fd, context.step, generators, records, images
+            )
+            file.write(as_tail(rest))
     except Exception as error:
         path.unlink(missing_ok=True)
         say(f"the state cannot be written for a new process: {error}")
@@ -105,16 +115,14 @@ def continue_order(path: str, context: ProcessContext) -> tuple[wire.Start, Page
     """
     if not path:
         return None
-    data, *tensors = torch.load(path, mmap=True, weights_only=True)
+    with open(path, "rb") as file:
+        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
     os.unlink(path)
-    order, page_fd, context.step, generators, parts, records = decode(bytes(data.numpy()))
-    context.first_random_state = generators and Generators(*generators)
-    start = wire.decode_from_agent(order)
+    rest: _Continuation = tail_of(data, _Continuation)
+    context.step, context.first_random_state = rest.step, rest.generators
+    start = wire.decode_from_agent(rest.order)
     if not isinstance(start, wire.Start):
         raise ConfigError(f"{path} is not a file of this worker")
-    context.protected.rank_state.borrowed.extend(map(tuple, records))
-    context.protected.sources.borrowed = [
-        StateSnapshot.unflatten(step, tree, its)
-        for (step, tree), its in zip(parts, tensors, strict=True)
-    ]
-    return start, Page(page_fd) if page_fd >= 0 else None
+    context.protected.rank_state.borrowed.extend(rest.records)
+    context.protected.sources.borrowed = [read_image(data[a:b])[0] for a, b in rest.images]
+    return start, Page(rest.page_fd) if rest.page_fd >= 0 else None

@@ -68,9 +68,9 @@ from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
-from resilient.state.keeping.disk import disk_module
 from resilient.state.objects import fills
 from resilient.state.objects.marks import ATOMS
+from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.checkpoint_reader import step_to_resume
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
@@ -633,7 +633,6 @@ class _Worker:
         client.page.act(Activity.WAITING)
         if (checkpoints := context.checkpoints) is not None:
             context.protected.context.checkpoint_directory = checkpoints.directory
-            disk_module()  # this import is slow, and must not delay a stop or a recovery
             with suppress(CheckpointError):  # see `starts.check_beginning`
                 self._find_checkpoint()
         if variables := imports.variables_of_script(NETWORK_PREFIXES):
@@ -944,7 +943,7 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        device, has_mesh = self._context.device, bool(self._context.protected.live.placement.tables)
+        device, has_mesh = self._context.device, self._context.protected.live.placement.has_mesh
         free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
         self._client.leave()
 
@@ -1032,7 +1031,7 @@ class _Worker:
         with suppress(OSError):  # the write of the checkpoint fails, too, and says so
             for num_sections, record in by_sections(page.all_kept(step)).items():
                 arguments = checkpoints.directory, step, record_of(record).rank, record
-                disk_module().write_record(*arguments, num_sections, replaces=replaces)
+                checkpoint_writer.write_record(*arguments, num_sections, replaces=replaces)
 
     def _persist(self, order: ev.Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from resilient.errors import CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import CheckpointOptions
-from resilient.state.keeping.disk import disk_module
+from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import step_dir, steps_in
 from resilient.stderr import say
 
@@ -50,7 +50,7 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     if is_chosen or point.damaged_steps:
         try:
             if newer := [step for step in steps_in(options.directory) if step > point.step]:
-                place = disk_module().set_aside(options.directory, newer, point.step)
+                place = checkpoint_writer.set_aside(options.directory, newer, point.step)
                 say(f"the newer checkpoints (step {_listed(newer)}) are now in {place}")
             if is_chosen:
                 options.marker.write_text(options.command)

@@ -6,5 +6,6 @@
     moving/    the restore, with the transfer between ranks and the resharding
     places/    the checkpoints in the memory of the node, and those on disk
 
-All of them hand the state around as a `StateSnapshot` (snapshot.py).
+The objects give and take a `StateSnapshot` (snapshot.py). Outside of its process, the state is a
+`Part` (parts.py), which its `Manifest` describes (manifest.py).
 """

@@ -247,13 +247,13 @@ def encode(value: Any) -> bytes:
         raise ConfigError(f"the state cannot be encoded: {error}") from None
 
 
-def decode(data: bytes | memoryview) -> Any:
+def decode(data: bytes | memoryview, kind: Any = Any) -> Any:
     """Return the value that was encoded.
 
     Raises:
-        CheckpointCorrupt: the bytes are not MessagePack.
+        CheckpointCorrupt: the bytes are not MessagePack, or not a value of this type.
     """
     try:
-        return msgspec.msgpack.decode(data)
+        return msgspec.msgpack.decode(data, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise CheckpointCorrupt(f"the state cannot be decoded: {error}") from None

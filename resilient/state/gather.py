@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, TypeVar
 
+import msgspec
 import torch
 import torch.distributed as dist
 
+from resilient.state.encoding import decode, encode
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import process_groups, timeout_of
 
+_Tag = TypeVar("_Tag")
 _OWN_GROUP = "resilient"
 _LENGTH_BYTES, _HEAD_BYTES = 8, 128
 
@@ -80,6 +83,29 @@ def gather_distinct(blobs: Sequence[bytes], group: Any) -> list[list[bytes]]:
         _each_once(data, [tuple(key[3 * i : 3 * i + 3]) for key in keys], group)
         for i, data in enumerate(blobs)
     ]
+
+
+def gather_grouped(
+    own: Sequence[tuple[bytes, _Tag]], kind: type[_Tag], group: Any
+) -> dict[bytes, list[_Tag]]:
+    """Return each blob that any rank has passed, with all of its tags, in the order of the ranks.
+
+    Args:
+        own: any number of blobs, each with a short tag of this kind. If several ranks have the
+            same blobs, only one of them sends these.
+        group: None: this process is alone.
+    """
+    blobs = sorted({data for data, _ in own})
+    all_blobs, all_tags = [encode(blobs)], [encode([(blobs.index(data), tag) for data, tag in own])]
+    if group is not None:
+        (all_blobs,), all_tags = gather_distinct(all_blobs, group), gather(all_tags[0], group)
+    decoded = {data: decode(data, list[bytes]) for data in set(all_blobs)}
+    decoder = msgspec.msgpack.Decoder(list[tuple[int, kind]])  # type: ignore[valid-type]
+    found: dict[bytes, list[_Tag]] = {}
+    for data, tags in zip(all_blobs, all_tags, strict=True):
+        for index, tag in decoder.decode(tags):
+            found.setdefault(decoded[data][index], []).append(tag)
+    return found
 
 
 def _each_once(data: bytes, keys: Sequence[tuple[int, ...]], group: Any) -> list[bytes]:

@@ -12,14 +12,13 @@ a value only there. They take the record and the shard that their number had.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Collection, Iterable
 from typing import Any, TypeAlias
 
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather_distinct, gather_words
-from resilient.state.snapshot import RANK, StateSnapshot
+from resilient.state.parts import Part
 
 Owners: TypeAlias = dict[str, tuple[int, ...]]
 """For each object that only some ranks protect, these ranks in ascending order."""
@@ -62,26 +61,11 @@ def object_of(key: str) -> str:
     return key.partition(".")[0]
 
 
-def without(snapshot: StateSnapshot, names: Collection[str]) -> StateSnapshot:
-    """Return a snapshot without these objects. The record in it stays as it is."""
-
-    def rest(by_key: Mapping[str, Any]) -> dict[str, Any]:
-        return {key: its for key, its in by_key.items() if object_of(key) not in names}
-
-    record, large = snapshot.tree[RANK]
-    return replace(
-        snapshot,
-        tree=rest(snapshot.tree) | {RANK: [record, rest(large)]},
-        parameters=rest(snapshot.parameters),
-        buffers=rest(snapshot.buffers),
-        others=rest(snapshot.others),
-    )
+def without(part: Part, names: Collection[str]) -> Part:
+    """Return a part without these objects. The record in it stays as it is."""
+    return part.select(lambda key: object_of(key) not in names)
 
 
-def large_values_of(snapshot: StateSnapshot, names: Collection[str]) -> StateSnapshot:
-    """Return the large fields of these objects. The tree of the result has the node of each."""
-    large, others = (
-        {key: its for key, its in by_key.items() if object_of(key) in names}
-        for by_key in (snapshot.tree[RANK][1], snapshot.others)
-    )
-    return StateSnapshot(snapshot.step, large, others=others)
+def only(part: Part, names: Collection[str]) -> Part:
+    """Return a part with nothing but these objects, and with the record."""
+    return part.select(lambda key: object_of(key) in names)

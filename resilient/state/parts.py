@@ -1,101 +1,93 @@
 """Defines a *part*: the share of the state that one rank has, in a form that others can use.
 
-A part is a `StateSnapshot` with local tensors, whose tree says where it belongs. Checkpoints in
-memory and on disk consist of parts, and so do the messages between processes. Ranks with the same
-part are replicas, and have the same *shard*. The state is divided in one of three ways:
-
-| job | shards | tables |
-|---|---|---|
-| each rank has the whole state, as with DDP | one | none |
-| whole tensors differ between the ranks (rank_shards.py) | one for each rank | none |
-| a mesh cuts the tensors, or puts them on different stages | any number | see sharding.py |
+Checkpoints in memory and on disk consist of parts, and so do the messages between processes. A part
+describes itself, so it needs neither its process nor its device mesh. Ranks with the same part are
+replicas, and have the same *shard*.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping, Sequence
-from typing import TypeAlias
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
+from torch import Tensor
 
-from resilient.errors import CheckpointCorrupt
-from resilient.protocol.model import StateCopy
-from resilient.state.encoding import Node
-from resilient.state.snapshot import NAMES, PLACEMENT_KEY, StateSnapshot, Tensors
-from resilient.torch_private.tensors import is_dtensor, local_tensor
+from resilient.state.encoding import dtype_name
+from resilient.state.manifest import Division, Entry, Kind, Manifest, Metadata, Scope, entry_of
+from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
+from resilient.torch_private.tensors import local_tensor
 
-Mesh: TypeAlias = tuple[int, int, int]
-"""Sizes of the axes (pp, dp, tp). A job without a mesh has all ranks on the axis dp."""
-
-MIN_ID_OF_TABLES = 1 << 32
-"""A smaller `Placement.sharding_id` says that there are no tables."""
-
-
-class Placement(msgspec.Struct, frozen=True, array_like=True):
-    """How a generation has divided the state, and the place of one part in it.
-
-    Attributes:
-        tables: the sharding metadata of all ranks; see `sharding.exchange`.
-        sharding_id: see `StateCopy`. It is 0 if each rank has the whole state, the number of ranks
-            if whole tensors differ between them, and else a digest of the tables.
-        generation: the generation that has restored or committed the state.
-        was_resized: whole tensors differ between the ranks, and the number of ranks has changed at
-            some time in the job.
-        shapes: the whole shape of each tensor of the optimizer state that is a DTensor.
-        owners: the ranks of each object that only some ranks protect; see owners.py.
-        devices: the type of the device of each buffer that is not on the CPU.
-    """
-
-    mesh: Mesh = (1, 1, 1)
-    tables: bytes = b""
-    sharding_id: int = 0
-    shard: int = 0
-    num_shards: int = 1
-    generation: int = -1
-    was_resized: bool = False
-    shapes: dict[str, tuple[int, ...]] = {}
-    owners: dict[str, tuple[int, ...]] = {}
-    devices: dict[str, str] = {}
-
-    @property
-    def world_size(self) -> int:
-        pp, dp, tp = self.mesh
-        return pp * dp * tp
-
-    def state_copy(self, step: int, source: str, num_sections: int = 0) -> StateCopy:
-        """Return the description of this part for the leader."""
-        shard = self.shard, self.num_shards, self.sharding_id
-        return StateCopy(step, source, self.generation, *shard, num_sections)
+_SCOPES: dict[Kind, Scope] = {
+    "parameters": Scope.SHARED,
+    "states": Scope.SHARED,
+    "buffers": Scope.OWN,
+    "others": Scope.ANY,
+}
+"""The scope of a tensor that has no entry yet. Such a buffer was created after `job.protect`. It
+may belong to the place of its rank, as a cache for the local attention heads does."""
 
 
-def sharding_id_of(tables: bytes, mesh: Sequence[int]) -> int:
-    """Return the `Placement.sharding_id` of a job with a mesh."""
-    digest = hashlib.blake2b(tables, digest_size=8, person=str(mesh).encode()[:16]).digest()
-    return int.from_bytes(digest, "big") >> 1 | MIN_ID_OF_TABLES
+class Part(NamedTuple):
+    """The state of one rank at one step. `tensors` has the local tensor of each entry."""
+
+    manifest: Manifest
+    metadata: Metadata
+    tensors: Tensors
+
+    def snapshot(self) -> StateSnapshot:
+        """Return the form in which the protected objects take this state. Nothing is copied."""
+        entries = self.manifest.entries
+        snapshot = StateSnapshot(self.manifest.step, self.metadata, entries=entries)
+        for name, tensor in self.tensors.items():
+            snapshot.of_kind(entries[name].kind)[name] = tensor
+        return snapshot
+
+    def select(self, is_wanted: Callable[[str], bool]) -> Part:
+        """Return only the tensors and the values with some names. The record stays as it is."""
+
+        def some(by_name: Mapping[str, Any]) -> dict[str, Any]:
+            return {name: its for name, its in by_name.items() if is_wanted(name)}
+
+        manifest, old, tensors = self
+        metadata = Metadata(some(old.objects), some(old.optimizers), old.record, some(old.fields))
+        return Part(replace(manifest, entries=some(manifest.entries)), metadata, some(tensors))
+
+    def together_with(self, other: Part) -> Part:
+        """Return this part with the tensors and the values of another one, but not its record."""
+        manifest, own, more = self.manifest, self.metadata, other.metadata
+        objects, optimizers = own.objects | more.objects, own.optimizers | more.optimizers
+        return Part(
+            replace(manifest, entries=manifest.entries | other.manifest.entries),
+            Metadata(objects, optimizers, own.record, own.fields | more.fields),
+            self.tensors | other.tensors,
+        )
 
 
-def as_part(snapshot: StateSnapshot, placement: Placement, names: Node) -> StateSnapshot:
+def as_part(snapshot: StateSnapshot, manifest: Manifest | None = None) -> Part:
     """Return a part that refers to the tensors of this snapshot.
 
     Args:
-        names: see NAMES.
+        manifest: has everything but the step and the entries.
     """
-    shapes = {key: tuple(its.shape) for key, its in snapshot.states.items() if is_dtensor(its)}
-    devices = {key: its.device.type for key, its in snapshot.buffers.items() if not its.is_cpu}
-    placement = msgspec.structs.replace(placement, shapes=shapes, devices=devices)
-    tree = {**snapshot.tree, PLACEMENT_KEY: placement, NAMES: names}
-    tensors: Tensors = {name: local_tensor(its) for name, its in snapshot.flatten().items()}
-    return StateSnapshot.unflatten(snapshot.step, tree, tensors)
+    manifest, entries, tensors = manifest or Manifest(), {}, {}
+    is_by_rank = manifest.placement.division is Division.BY_RANK
+    for kind in KINDS:
+        for name, tensor in snapshot.of_kind(kind).items():
+            tensors[name] = local_tensor(tensor)
+            entry = _current_entry(name, tensors[name], kind, snapshot.entries.get(name))
+            is_own = is_by_rank and entry.scope is Scope.SHARED
+            entries[name] = replace(entry, scope=Scope.OWN) if is_own else entry
+    return Part(replace(manifest, step=snapshot.step, entries=entries), snapshot.metadata, tensors)
 
 
-def placement_of(tree: Mapping[str, Node]) -> Placement:
-    """Return the placement in the tree of a part.
-
-    Raises:
-        CheckpointCorrupt: it cannot be read.
-    """
-    try:
-        return msgspec.convert(tree.get(PLACEMENT_KEY, []), Placement)
-    except msgspec.ValidationError as error:
-        raise CheckpointCorrupt(f"the sharding metadata cannot be read: {error}") from None
+def _current_entry(name: str, local: Tensor, kind: Kind, known: Entry | None) -> Entry:
+    """Return the entry of a local tensor, which the script may have converted or resized."""
+    if known is None:
+        return entry_of(name, local, kind, _SCOPES[kind])
+    dtype = dtype_name(local.dtype)
+    if known.local_shape == local.shape and known.dtype == dtype:
+        return known
+    if known.local_shape == local.shape and known.scope is not Scope.ANY:
+        return replace(known, dtype=dtype)
+    return replace(entry_of(name, local, kind, Scope.OWN), parameter=known.parameter)

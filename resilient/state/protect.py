@@ -22,7 +22,7 @@ from resilient.protocol.page import Page
 from resilient.state.committed import KnownWrites
 from resilient.state.keeping.changes import ScriptChanges
 from resilient.state.keeping.context import RankContext
-from resilient.state.keeping.disk import DiskSaver, disk_module
+from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.replay import Replay
@@ -31,8 +31,9 @@ from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.resumption import Resumption
 from resilient.state.keeping.sections import SectionCommit
 from resilient.state.keeping.sources import Sources
+from resilient.state.manifest import Mesh, Placement
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.parts import Mesh, Placement
+from resilient.state.places import checkpoint_writer
 from resilient.state.places.memory_checkpoint import (
     MemoryCheckpoints,
 )
@@ -200,7 +201,7 @@ class Protected:
         copies, in_memory = self.sources.describe()
         directory = self.context.checkpoint_directory
         if directory is not None and (copies or in_memory):
-            self.rank_state.leave(disk_module(), directory, in_memory, self._resumption.loaded)
+            self.rank_state.leave(checkpoint_writer, directory, in_memory, self._resumption.loaded)
         self.release()
         return copies
 

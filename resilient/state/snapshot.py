@@ -9,73 +9,57 @@ the data) is copied.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import get_args
 
 import torch
 from torch import Tensor
 
-from resilient.errors import CheckpointCorrupt
-from resilient.state.encoding import Node
+from resilient.state.boxes import Box
+from resilient.state.manifest import Entry, Kind, Metadata
 from resilient.torch_private.tensors import local_tensor, version_of
 
-SECTIONS = ("parameters", "buffers", "states", "others")
-PLACEMENT_KEY = ".placement"
-"""Key in the tree of a part, for its `Placement`; see parts.py."""
-NAMES = ".names"
-"""Key in the tree of a part, if the job has a checkpoint directory. For each protected module, the
-value has the keys of its `state_dict()`, and the names of these tensors in the part."""
-
-RANK = ".rank"
-"""Key in the tree of every snapshot. The value has the `RankRecord` of the rank that has made the
-snapshot, and the large fields; see rank_state.py."""
+KINDS: tuple[Kind, ...] = get_args(Kind)
 
 Tensors = dict[str, Tensor]
 
 
 @dataclass
 class StateSnapshot:
-    """The state at one committed step.
+    """The state at one committed step, in the form in which the protected objects give and take it.
 
     Attributes:
         step: the number of committed steps.
-        tree: the encoded state of each protected object, by name, without its tensors.
-        parameters: by reference, with names such as "model.fc.weight".
-        states: the optimizer state by reference, with names such as "optimizer.state.0.exp_avg".
+        parameters, states: the parameters and the optimizer state, by reference.
         buffers: copies of the buffers of modules.
         others: copies of the tensors in the `state_dict()` of all other objects.
+        entries: those that the objects have made for their tensors. `as_part` adds the rest.
     """
 
     step: int
-    tree: dict[str, Node] = field(default_factory=dict)
+    metadata: Metadata = field(default_factory=Metadata)
     parameters: Tensors = field(default_factory=dict)
     buffers: Tensors = field(default_factory=dict)
     states: Tensors = field(default_factory=dict)
     others: Tensors = field(default_factory=dict)
+    entries: Mapping[str, Entry] = field(default_factory=dict)
 
-    def section(self, name: str) -> Tensors:
-        """Return the tensors of one of the SECTIONS."""
-        if name not in SECTIONS:
-            raise CheckpointCorrupt(f"the state has an unknown section {name!r}")
-        tensors: Tensors = getattr(self, name)
+    def of_kind(self, kind: Kind) -> Tensors:
+        tensors: Tensors = getattr(self, kind)
         return tensors
 
-    def flatten(self) -> Tensors:
-        """Return the tensors of all sections. Each name begins with the section."""
-        return {
-            f"{name} {key}": tensor
-            for name in SECTIONS
-            for key, tensor in self.section(name).items()
-        }
+    def tensors(self) -> Tensors:
+        """Return the tensors of all kinds."""
+        return {**self.parameters, **self.buffers, **self.states, **self.others}
 
-    @classmethod
-    def unflatten(cls, step: int, tree: dict[str, Node], tensors: Tensors) -> StateSnapshot:
-        """Return the snapshot for a result of `flatten`."""
-        snapshot = cls(step, tree)
-        for name, tensor in tensors.items():
-            section, _, key = name.partition(" ")
-            snapshot.section(section)[key] = tensor
-        return snapshot
+
+def narrow(tensor: Tensor, box: Box) -> Tensor:
+    """Return a view of a box in a tensor."""
+    for dim, (start, stop) in enumerate(box):
+        if stop - start != tensor.shape[dim]:
+            tensor = tensor.narrow(dim, start, stop - start)
+    return tensor
 
 
 def local_of(tensor: Tensor) -> Tensor:

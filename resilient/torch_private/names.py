@@ -54,7 +54,7 @@ NEEDED: Names = {
     "torch:": "_assert_async _disable_dynamo",
     "torch:Tensor": "_lazy_clone _version",
     "torch:UntypedStorage": "_cdata",
-    "torch:_C": "DisableTorchFunction PyTorchFileReader _current_autograd_node "
+    "torch:_C": "DisableTorchFunction _current_autograd_node "
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
     "_is_cow_tensor _set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
     "_storage_Use_Count",
@@ -66,7 +66,6 @@ NEEDED: Names = {
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
-    "torch/distributed/checkpoint/filesystem": "_slice_file",
     "torch/distributed/tensor/_api": "_local_tensor _spec",
     "torch/distributed/tensor/placement_types": "_StridedShard",
     "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters",

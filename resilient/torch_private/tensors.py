@@ -51,12 +51,14 @@ def with_local_tensor(like: Any, local: Tensor) -> Any:
     return DTensor(local, like._spec, requires_grad=False)
 
 
-def strided_split_factor(placement: Any) -> int | None:
-    """Return the split factor of a placement that FSDP creates for a tensor-parallel parameter, and
-    None for every other placement."""
-    from torch.distributed.tensor.placement_types import _StridedShard
+def split_factor_of(placement: Any) -> int | None:
+    """Return the split factor of a placement that FSDP creates for a tensor-parallel parameter, 1
+    for a plain `Shard`, and None for every other placement."""
+    from torch.distributed.tensor.placement_types import Shard, _StridedShard
 
-    return int(placement.split_factor) if isinstance(placement, _StridedShard) else None
+    if isinstance(placement, _StridedShard):
+        return int(placement.split_factor)
+    return 1 if type(placement) is Shard else None
 
 
 def num_storage_uses(tensor: Tensor) -> int:
@@ -91,18 +93,6 @@ def take_marks(tensors: list[Tensor]) -> list[int]:
     for part in parts:
         part.data_ptr()  # this asks for write access
     return marks
-
-
-def offset_in_file(reader: Any, file: Any, archive: Any) -> int:
-    """Return where the bytes of a tensor begin in a file that DCP has written.
-
-    Args:
-        reader: a `FileSystemReader`.
-        archive: the storage data that the writer returned for the tensor. It says where in the file
-            the archive is that `torch.save` has made of the tensor.
-    """
-    content: Any = torch._C.PyTorchFileReader(reader._slice_file(file, archive))
-    return archive.offset + content.get_record_offset("data/0")
 
 
 # ---------------------------------------------------------------- modules, optimizers and scalers

@@ -12,9 +12,11 @@ import torch
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
 from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints, lay_out, views_of
+from resilient.state.places.memory_checkpoint import MemoryCheckpoints
+from resilient.state.places.part_files import PartImage, view_of
 from resilient.state.protect import Protected
-from resilient.state.snapshot import StateSnapshot, ToHost
+from resilient.state.snapshot import ToHost
+from tests.components.state.writing import part_of
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_hardware
 
@@ -37,9 +39,14 @@ class Stored:
     """Pinned host memory with the layout of a slot."""
 
     def __init__(self, tensors: dict[str, torch.Tensor]) -> None:
-        specs, end = lay_out(tensors)
-        flat = torch.zeros(end, dtype=torch.uint8, pin_memory=tensors["t0"].is_cuda)
-        self.views, self.copying = views_of(flat.numpy(), specs), ToHost()
+        image = PartImage(part_of(0, tensors))
+        starts = {its.data_ptr(): at for at, its in image.pieces if isinstance(its, torch.Tensor)}
+        flat = torch.zeros(image.num_bytes, dtype=torch.uint8, pin_memory=tensors["t0"].is_cuda)
+        self.views = {
+            name: view_of(flat.numpy(), starts[its.data_ptr()], its.dtype, its.shape)
+            for name, its in tensors.items()
+        }
+        self.copying = ToHost()
 
     def take(self, tensors: dict[str, torch.Tensor]) -> None:
         self.copying.start(list(zip(self.views.values(), tensors.values(), strict=True)))
@@ -121,11 +128,11 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
     checkpoints.enter(0, 0, 0, [(0, 0)])
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
         began_s = time.perf_counter()
-        assert checkpoints.begin(StateCopy(3), StateSnapshot(3, {}, state), DiskRequest(""))
+        assert checkpoints.begin(StateCopy(3), part_of(3, state), DiskRequest(""))
         assert checkpoints.is_writing_to_disk()
         took_s = time.perf_counter() - began_s
         memory.release(0)
-    copy = checkpoints.read(checkpoints.find(3)[0]).snapshot
+    copy = checkpoints.read(checkpoints.find(3)[0]).part.snapshot()
     checkpoints._unmap([0])
     memory.close()
     assert copy.parameters.keys() == tensors.keys()

@@ -95,13 +95,7 @@ MUTANTS = {
         new="not has_own",
         killer="tests/components/state/test_transfer.py::test_the_newest_record_reaches_its_rank",
     ),
-    "the tensors of a checkpoint get no fsync": Mutant(
-        "resilient/state/places/checkpoint_writer.py",
-        old="sync_files=True",
-        new="sync_files=False",
-        killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
-    ),
-    "the small files of a checkpoint get no fsync": Mutant(
+    "the files of a checkpoint get no fsync": Mutant(
         "resilient/state/places/checkpoint_writer.py",
         old="os.fsync(file.fileno())",
         new="pass",
@@ -113,9 +107,9 @@ MUTANTS = {
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
-    "the directory of the first shard gets no fsync": Mutant(
+    "the directory of the metadata gets no fsync": Mutant(
         "resilient/state/places/checkpoint_writer.py",
-        old="_sync(shard_dir(pending, shard, num_shards))",
+        old="_sync(pending / METADATA)",
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",
     ),

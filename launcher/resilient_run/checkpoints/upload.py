@@ -5,7 +5,7 @@ training nor the event loop of the agent waits for the network, and a transfer c
 moment.
 
 Each upload makes a new directory in the storage, such as `step-00000500-1798000000000000000`. It
-writes `manifest.json` last. So a directory with this file is complete. A directory without it is
+writes `index.json` last. So a directory with this file is complete. A directory without it is
 left from an interrupted upload, and a later upload removes it.
 """
 
@@ -41,7 +41,7 @@ RETRY_S = 30.0
 PATIENCE_S = 5.0
 """If the last upload takes longer, one line says that the job waits for it."""
 LAST_UPLOAD_S = 1800.0
-MANIFEST = "manifest.json"
+INDEX = "index.json"
 
 _ON_DISK = re.compile(r"step-(\d{8,})")
 _COPY = re.compile(r"step-(\d{8,})-(\d{19,})")
@@ -183,21 +183,21 @@ class CheckpointCopies:
 # ---------------------------------------------------------------- in the process of a transfer
 
 
-class _Manifest(msgspec.Struct):
-    """The part of the manifest that a transfer needs: size and CRC-32 of each file, by its path."""
+class _FileIndex(msgspec.Struct):
+    """The part of the index that a transfer needs: size and CRC-32 of each file, by its path."""
 
     files: dict[str, tuple[int, int]]
 
 
-def _files_of(manifest: bytes) -> dict[str, tuple[int, int]]:
-    """Return size and CRC-32 of the files in a manifest. Raises ValueError."""
+def _files_of(index: bytes) -> dict[str, tuple[int, int]]:
+    """Return size and CRC-32 of the files in an index. Raises ValueError."""
     try:
-        files = msgspec.json.decode(manifest, type=_Manifest).files
+        files = msgspec.json.decode(index, type=_FileIndex).files
     except msgspec.MsgspecError as error:
-        raise ValueError(f"{MANIFEST} is damaged: {error}") from None
+        raise ValueError(f"{INDEX} is damaged: {error}") from None
     for name in map(PurePath, files):
         if name.is_absolute() or ".." in name.parts:
-            raise ValueError(f"{MANIFEST} names a file outside the checkpoint: {str(name)!r}")
+            raise ValueError(f"{INDEX} names a file outside the checkpoint: {str(name)!r}")
     return files
 
 
@@ -208,7 +208,7 @@ def _on_disk(directory: Path) -> Iterator[tuple[int, Path]]:
     for step in sorted(steps, reverse=True):
         path = directory / checkpoint_name(step)
         with suppress(OSError, ValueError):
-            files = _files_of((path / MANIFEST).read_bytes())
+            files = _files_of((path / INDEX).read_bytes())
             if all((path / name).stat().st_size == size for name, (size, _) in files.items()):
                 yield step, path
 
@@ -258,10 +258,10 @@ class Storage:
         found = [(int(m[1]), int(m[2]), m[0]) for name in names if (m := _COPY.fullmatch(name))]
         return [(step, f"{self.root}/{name}") for step, _, name in sorted(found, reverse=True)]
 
-    def manifest(self, copy: str) -> bytes:
-        """Return the manifest of an upload, or b"" if the upload is incomplete."""
+    def index(self, copy: str) -> bytes:
+        """Return the index of an upload, or b"" if the upload is incomplete."""
         try:
-            return bytes(self.fs.cat_file(f"{copy}/{MANIFEST}"))
+            return bytes(self.fs.cat_file(f"{copy}/{INDEX}"))
         except FileNotFoundError:
             return b""
 
@@ -270,26 +270,26 @@ class Storage:
         for step, path in _on_disk(directory):
             with ExitStack() as stack:
                 try:
-                    manifest = (path / MANIFEST).read_bytes()
-                    files = [stack.enter_context(open(path / n, "rb")) for n in _files_of(manifest)]
+                    index = (path / INDEX).read_bytes()
+                    files = [stack.enter_context(open(path / n, "rb")) for n in _files_of(index)]
                 except FileNotFoundError:
                     continue  # the job has removed this checkpoint, because there are newer ones
                 copies = [copy for its_step, copy in self.copies() if its_step == step]
-                copy = next((copy for copy in copies if self.manifest(copy) == manifest), "")
+                copy = next((copy for copy in copies if self.index(copy) == index), "")
                 if not copy:
                     copy = f"{self.root}/{checkpoint_name(step)}-{time.time_ns():019d}"
                     # Open files stay readable if the job removes the checkpoint now.
-                    self._send([f"/proc/self/fd/{file.fileno()}" for file in files], manifest, copy)
+                    self._send([f"/proc/self/fd/{file.fileno()}" for file in files], index, copy)
             self._remove_old(copy)
             return
 
-    def _send(self, paths: list[str], manifest: bytes, copy: str) -> None:
-        sizes = {f"{copy}/{name}": size for name, (size, _) in _files_of(manifest).items()}
+    def _send(self, paths: list[str], index: bytes, copy: str) -> None:
+        sizes = {f"{copy}/{name}": size for name, (size, _) in _files_of(index).items()}
         self.fs.put(paths, list(sizes))
         found = self.fs.find(copy, detail=True)
         if {path: details["size"] for path, details in found.items()} != sizes:
             raise OSError("files are missing in the storage after the upload")
-        self.fs.pipe_file(f"{copy}/{MANIFEST}", manifest)
+        self.fs.pipe_file(f"{copy}/{INDEX}", index)
 
     def _remove_old(self, newest: str) -> None:
         """Remove all uploads that are older than this one, except the newest complete ones.
@@ -300,10 +300,10 @@ class Storage:
         for step, copy in self.copies():
             if not kept and copy != newest:
                 continue
-            if len(kept) < self._keep and step not in kept and self.manifest(copy):
+            if len(kept) < self._keep and step not in kept and self.index(copy):
                 kept.add(step)
                 continue
-            for path, is_directory in ((f"{copy}/{MANIFEST}", False), (copy, True)):
+            for path, is_directory in ((f"{copy}/{INDEX}", False), (copy, True)):
                 with suppress(FileNotFoundError):
                     self.fs.rm(path, recursive=is_directory)
 
@@ -317,29 +317,29 @@ class Storage:
             stack.callback(Path(lock.name).unlink, missing_ok=True)
             newest = next((step for step, _ in _on_disk(directory)), -1)
             for step, copy in self.copies():
-                manifest = self.manifest(copy) if step > newest else b""
-                if not manifest:
+                index = self.index(copy) if step > newest else b""
+                if not index:
                     continue
                 name = checkpoint_name(step)
                 print(f"downloading step {step} from {self.url}, because {directory} lacks it")
                 try:
-                    self._fetch(copy, manifest, directory / name)
+                    self._fetch(copy, index, directory / name)
                     return
                 except (ValueError, FileNotFoundError) as error:
                     print(f"checkpoint {name} in {self.url} is skipped: {error}")
                     # If a damaged copy counted as complete, an intact one would be deleted first.
                     if isinstance(error, ValueError):
                         with suppress(OSError):
-                            self.fs.mv(f"{copy}/{MANIFEST}", f"{copy}/{MANIFEST}.damaged")
+                            self.fs.mv(f"{copy}/{INDEX}", f"{copy}/{INDEX}.damaged")
 
-    def _fetch(self, copy: str, manifest: bytes, target: Path) -> None:
+    def _fetch(self, copy: str, index: bytes, target: Path) -> None:
         pending = target.with_name(f".pending-{target.name}-{secrets.token_hex(4)}")
-        files = _files_of(manifest)
+        files = _files_of(index)
         try:
             self.fs.get([f"{copy}/{name}" for name in files], [str(pending / n) for n in files])
             for name, (size, checksum) in files.items():
                 _check(pending / name, size, checksum)
-            (pending / MANIFEST).write_bytes(manifest)
+            (pending / INDEX).write_bytes(index)
             if any(path == target for _, path in _on_disk(target.parent)):
                 return  # another node has downloaded it, and a rank may already read it
             shutil.rmtree(target, ignore_errors=True)  # only an incomplete one can be there
@@ -360,7 +360,7 @@ def main(arguments: Sequence[str]) -> None:
             storage.download(Path(directory))
         else:
             storage.upload(Path(directory))
-        step = next((step for step, copy in storage.copies() if storage.manifest(copy)), None)
+        step = next((step for step, copy in storage.copies() if storage.index(copy)), None)
         if step is not None:
             print(f"{_STORED}{step}")
         print(_DONE)

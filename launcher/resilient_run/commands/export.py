@@ -11,9 +11,8 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -21,24 +20,27 @@ import numpy
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.state.encoding import Node, dtype_of, unpack
-from resilient.state.moving.reshard_plan import Span
-from resilient.state.moving.sharding import classes_of, layouts_of
+from resilient.state.encoding import Node, unpack
+from resilient.state.manifest import Manifest, OptimizerMetadata
+from resilient.state.moving.reshard import join
 from resilient.state.objects.nested import SEPARATOR
-from resilient.state.objects.optimizers import groups_of, names_of
 from resilient.state.objects.values import content_of, load
 from resilient.state.owners import object_of
-from resilient.state.parts import Placement, placement_of
 from resilient.state.places.checkpoint_files import (
     STEP_DIR,
-    read_checked,
-    record_name,
-    shard_dir,
+    check_files,
     step_dir,
 )
-from resilient.state.places.checkpoint_reader import check, newest_complete, read_tensors, read_tree
+from resilient.state.places.checkpoint_reader import (
+    check,
+    newest_complete,
+    read_manifest,
+    read_metadata,
+    read_record,
+    read_tensors,
+)
 from resilient.state.small.rank_state import record_of
-from resilient.state.snapshot import NAMES, RANK, Tensors
+from resilient.state.snapshot import Tensors
 from resilient.stderr import say
 
 
@@ -119,47 +121,54 @@ class _Checkpoint:
     """The objects in the checkpoint of one step.
 
     Attributes:
-        modules: see NAMES.
+        modules: see `Manifest.state_dicts`.
         names: of all objects of the script.
     """
 
     def __init__(self, path: Path) -> None:
-        self._path, self._manifest = path, check(path, thorough=False)
-        num_shards = self._manifest.num_shards
-        self._shards = [shard_dir(path, shard, num_shards) for shard in range(num_shards)]
-        self._trees = [read_tree(shard) for shard in self._shards]
-        self._placement = placement_of(self._trees[0])
+        self._path, self._index = path, check_files(path)
+        shards = range(self._index.num_shards)
+        self._manifests = [read_manifest(path, self._index, shard) for shard in shards]
+        self._metadata = [read_metadata(path, self._index, shard) for shard in shards]
+        self._placement = self._manifests[0].placement
         self.modules: dict[str, dict[str, str]] = {}
-        for tree in self._trees:  # a pipeline stage has a part of the module's names
-            for module, names in tree.get(NAMES, {}).items():
+        for manifest in self._manifests:  # a pipeline stage has a part of the module's names
+            for module, names in manifest.state_dicts.items():
                 self.modules.setdefault(module, {}).update(names)
-        in_trees = {key for tree in self._trees for key in tree if "." not in key}
-        self.names = {*self.modules, *in_trees, *self._placement.owners}
+        others = {key for its in self._metadata for key in its.names if "." not in key}
+        self.names = {*self.modules, *others, *self._placement.owners}
 
     def read(self, name: str) -> Any:
         """Return the state of an object, without the modules that have names of their own."""
         if name in self.modules:
-            return self._read_module(name)
-        node = next((tree[name] for tree in self._trees if name in tree), None)
-        if node is None:
-            return self._read_fields(name)
-        if isinstance(node, list) and isinstance(node[0], list):  # a tag would be a number
-            return self._read_optimizer(name, node)
-        return self._unpack(node, next(i for i, tree in enumerate(self._trees) if name in tree))
+            state = self._read_whole(self.modules[name], 0)
+            return state.get("", state)
+        for shard, metadata in enumerate(self._metadata):
+            if name in metadata.optimizers:
+                return self._read_optimizer(name, metadata.optimizers[name])
+            if metadata.objects.get(name) is not None:
+                return self._unpack(metadata.objects[name], shard)
+        return self._read_fields(name)
 
-    def _read_module(self, name: str) -> Any:
-        shard = next(i for i, tree in enumerate(self._trees) if name in tree[NAMES])
-        state = self._read_whole(self.modules[name], shard)
-        return state.get("", state)
+    def _read_whole(self, sources: dict[str, str], first: int) -> Tensors:
+        """Return a whole tensor in place of each name.
 
-    def _read_whole(self, sources: dict[str, str], shard: int) -> Tensors:
-        """Return a parameter or buffer in place of each name. On a mesh, all shards are read."""
-        wanted = set(sources.values())
-        if self._placement.tables:
-            tensors = _join(self._shards, self._placement, wanted)
-        else:
-            tensors = read_tensors(self._shards[shard], wanted)
-        _check_complete(tensors, wanted)
+        A tensor that is not divided may differ between the ranks. It comes from the shard `first`,
+        or else from the first one that has it.
+        """
+        wanted, chosen = set(sources.values()), {}
+        for shard, manifest in sorted(enumerate(self._manifests), key=lambda its: its[0] != first):
+            entries = {key: manifest.entries[key] for key in wanted & manifest.entries.keys()}
+            wanted -= {key for key, its in entries.items() if not its.axes}
+            chosen[shard] = Manifest(entries=entries)
+
+        def read(shard: int) -> Tensors:
+            manifest = self._manifests[shard]
+            return read_tensors(self._path, self._index, manifest, chosen[shard].entries)
+
+        tensors = join(chosen, read)
+        if missing := sorted(wanted - tensors.keys()):
+            raise CheckpointCorrupt(f"{missing[0]} is missing")
         return {key: tensors[source] for key, source in sources.items()}
 
     def _content_of(self, plain: Any, shard: int) -> Any:
@@ -174,29 +183,31 @@ class _Checkpoint:
         content_of(plain, note)
         return content_of(plain, (self._read_whole(sources, shard) if sources else {}).get)
 
-    def _read_optimizer(self, name: str, node: Node) -> dict[str, Any]:
-        if len(self._shards) > 1:
+    def _read_optimizer(self, name: str, saved: OptimizerMetadata) -> dict[str, Any]:
+        if len(self._manifests) > 1:
             raise ConfigError(
                 f"the state of {name} is divided among the ranks, and cannot be exported: save it "
                 "in the script, as without resilient"
             )
-        groups, first = [], 0
-        for group, names in zip(groups_of(node), names_of(node), strict=True):
-            groups.append(self._unpack(group, 0) | {"params": [*range(first, first + len(names))]})
-            first += len(names)
-        state = {self._unpack(index, 0): self._unpack(its, 0) for index, its in node[1]}
+        indexes = {key: index for index, key in enumerate(saved.parameters)}
+        groups = [
+            self._unpack(its.hyperparameters, 0) | {"params": [*map(indexes.get, its.parameters)]}
+            for its in saved.groups
+        ]
+        *states, other = self._unpack_all([*saved.state.values(), saved.other_state], 0)
+        state = dict(zip(map(indexes.get, saved.state), states, strict=True)) | other
         return {"state": state, "param_groups": groups}
 
     def _read_fields(self, name: str) -> Any:
         """Return the content of an object that may differ between the ranks; see plain.py."""
         rank, *_ = self._placement.owners.get(name, (0,))
-        records = [record_of(tree[RANK][0]) for tree in self._trees]
+        records = [record_of(its.record) for its in self._metadata]
         shard = next((i for i, its in enumerate(records) if its.rank == rank), 0)
         record = records[shard]
-        if record.rank != rank and record_name(rank) in self._manifest.files:
-            record = record_of(read_checked(self._path, self._manifest, record_name(rank)))
+        if record.rank != rank and (saved := read_record(self._path, self._index, rank)):
+            record = record_of(saved)
         values = {key: its for key, its in record.values.items() if object_of(key) == name}
-        large = self._trees[shard][RANK][1]
+        large = self._metadata[shard].fields
         is_lost = any(not data and key not in large for key, data in values.items())
         if is_lost or (record.rank != rank and name in self._placement.owners):
             raise ConfigError(f"{self._path} lacks {name} of rank {rank}: choose another step")
@@ -210,16 +221,14 @@ class _Checkpoint:
         return whole | fields if fields else whole
 
     def _unpack(self, node: Node, shard: int) -> Any:
-        wanted: set[str] = set()
-        unpack(node, lambda key, kind: wanted.add(key) or torch.empty(0))  # type: ignore[func-returns-value]
-        tensors = read_tensors(self._shards[shard], wanted) if wanted else {}
-        _check_complete(tensors, wanted)
-        return unpack(node, lambda key, kind: tensors[key])
+        return self._unpack_all([node], shard)[0]
 
-
-def _check_complete(tensors: Tensors, wanted: Collection[str]) -> None:
-    if missing := sorted(set(wanted) - tensors.keys()):
-        raise CheckpointCorrupt(f"{missing[0]} is missing")
+    def _unpack_all(self, nodes: list[Node], shard: int) -> list[Any]:
+        wanted: Tensors = {}
+        for node in nodes:
+            unpack(node, lambda key, kind: wanted.setdefault(key, torch.empty(0)))
+        tensors = self._read_whole({key: key for key in wanted}, shard)
+        return [unpack(node, lambda key, kind: tensors[key]) for node in nodes]
 
 
 def _loadable(value: Any) -> Any:
@@ -247,42 +256,6 @@ def _tensors_in(state: Any, name: str) -> Tensors:
                 yield from walk(f"{path}.{key}", its)
 
     return dict(walk("", state))
-
-
-def _join(shards: list[Path], placement: Placement, wanted: set[str]) -> Tensors:
-    """Join the parts of tensors that the ranks of a mesh had.
-
-    Args:
-        shards: the directory of each shard.
-        wanted: the names of the tensors.
-    """
-    layouts = layouts_of(placement.tables)
-    shard_of = classes_of(layouts, placement.world_size)
-    tensors: Tensors = {}
-    # Buffers may differ between the ranks. A script would save those of rank 0, so it comes last.
-    for shard, path in reversed(list(enumerate(shards))):
-        for key, part in read_tensors(path, wanted).items():
-            if not layouts.is_cut(key):
-                tensors[key] = part
-                continue
-            layout = layouts.tensors[layouts.find(key) or key]
-            if key not in tensors:
-                tensors[key] = torch.empty(layout.grid.shape, dtype=dtype_of(layout.dtype))
-            spans = layout.grid.spans_of(shard_of.index(shard))
-            for boxes in product(*map(_places, spans)):
-                whole, local = tuple(b[0] for b in boxes), tuple(b[1] for b in boxes)
-                tensors[key][whole] = part[local]
-    return tensors
-
-
-def _places(spans: tuple[Span, ...]) -> list[tuple[slice, slice]]:
-    """Return where the elements of a rank are in one dim: for each span, the slice in the whole
-    tensor and the slice in the rank's part."""
-    places, begin = [], 0
-    for start, stop in spans:
-        places.append((slice(start, stop), slice(begin, begin + stop - start)))
-        begin += stop - start
-    return places
 
 
 def _import_safetensors() -> Any:

@@ -38,7 +38,7 @@ TITLE = "checkpoint writer"
 def main(channel_fd: int, memory_fd: int) -> None:
     """Run the writer process. For the arguments, see `SlotWriter`."""
     set_process_title(TITLE)
-    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # otherwise DCP would take memory on the first GPU
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""  # this process must take no memory on a GPU
     torch.set_num_threads(1)
     SlotWriter(socket.socket(fileno=channel_fd), NodeMemory(memory_fd)).run()
 
@@ -140,7 +140,7 @@ class SlotWriter:
             # If another thread is writing a shard, this shard arrives even if the ranks are dead.
             return self._memory.is_stale(content.began_ns) and len(self._running()) == 1
 
-        if problem := checkpoint_writer.try_write(request, content.snapshot, published, is_stale):
+        if problem := checkpoint_writer.try_write(request, content.part, published, is_stale):
             self._say(problem)
 
 

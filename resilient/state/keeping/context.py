@@ -13,8 +13,8 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.gather import gather_words
+from resilient.state.manifest import Placement
 from resilient.state.moving.restore import RankOptions
-from resilient.state.parts import Placement
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 
 

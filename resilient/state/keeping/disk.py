@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,10 +20,10 @@ from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.sections import SectionCommit
 from resilient.state.keeping.sources import Sources
-from resilient.state.parts import placement_of
+from resilient.state.parts import Part
+from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest, steps_in
 from resilient.state.small.rank_state import record_of
-from resilient.state.snapshot import RANK, StateSnapshot
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
@@ -76,11 +76,11 @@ class DiskSaver:
         if (directory := context.checkpoint_directory) is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
-            disk_module().forget_records(directory, context.rank, resume_point.step)
+            checkpoint_writer.forget_records(directory, context.rank, resume_point.step)
         elif self._publishes:
             # The files of a checkpoint that is still being written must stay.
-            context.wait_for_writer(disk_module().RANKS_TIMEOUT_S)
-            disk_module().clear_pending(directory)
+            context.wait_for_writer(checkpoint_writer.RANKS_TIMEOUT_S)
+            checkpoint_writer.clear_pending(directory)
 
     def survey(self, step: int, *, lists: bool) -> DiskSurvey:
         """Find out whether all ranks could begin a checkpoint of this step now. Collective.
@@ -115,7 +115,7 @@ class DiskSaver:
             waits: the rank writes the state itself, even if there is memory for a copy.
         """
         context, live = self._context, self._live
-        disk, checkpoints = disk_module(), context.memory_checkpoints
+        disk, checkpoints = checkpoint_writer, context.memory_checkpoints
         context.checkpoint_directory = directory
         request = DiskRequest(
             directory,
@@ -172,20 +172,20 @@ class DiskSaver:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
         """
-        disk, step = disk_module(), order.step
+        disk, step = checkpoint_writer, order.step
         self._context.checkpoint_directory = request.directory
         self._context.wait_for_writer()
         self._sections.include(step, order.num_sections)
         if disk.is_superseded(request.directory, step, order.num_sections):
             return
-        for number, (its, snapshot) in enumerate(self._last_shards(order, request)):
+        for number, (its, part) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
-            disk.write(its, snapshot, self._published, is_stale, is_last=True)
+            disk.write(its, part, self._published, is_stale, is_last=True)
 
     def _last_shards(
         self, order: Persist, request: DiskRequest
-    ) -> Iterator[tuple[DiskRequest, StateSnapshot]]:
+    ) -> Iterator[tuple[DiskRequest, Part]]:
         """Yield the request and the part for each shard that `persist_last` must write.
 
         Shard 0 comes last, because the publisher waits for all other shards.
@@ -197,9 +197,9 @@ class DiskSaver:
                 raise CheckpointMissing(
                     f"this process does not have shard {shard} of step {step}", step=step
                 )
-            placement, record = placement_of(parts[shard].tree), parts[shard].tree[RANK][0]
+            placement, record = parts[shard].manifest.placement, parts[shard].metadata.record
             rank, num_sections = record_of(record).rank, record_of(record).num_sections
-            disk_module().write_record(request.directory, step, rank, record, num_sections)
+            checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
             its = request._replace(shard=shard, num_sections=num_sections)
             its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
             yield its, parts[shard]
@@ -207,8 +207,8 @@ class DiskSaver:
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
-            snapshot = self._live.part(step)
-            problem = disk_module().try_write(request, snapshot, self._published, self._is_aborted)
+            part = self._live.part(step)
+            problem = checkpoint_writer.try_write(request, part, self._published, self._is_aborted)
         if problem:
             self._context.note(problem)
 
@@ -229,11 +229,3 @@ class DiskSaver:
     def _published(self, step: int) -> None:
         if self._context.page is not None:
             self._context.page.set_persisted(step)
-
-
-def disk_module() -> Any:
-    """Import `checkpoint_writer`. Only jobs with a checkpoint directory need it, and it imports
-    `torch.distributed.checkpoint`, which takes a while."""
-    from resilient.state.places import checkpoint_writer
-
-    return checkpoint_writer

@@ -15,20 +15,21 @@ from operator import is_
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind
 from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
-from resilient.state.encoding import Node
 from resilient.state.fingerprint import checksum
 from resilient.state.keeping.context import RankContext
+from resilient.state.manifest import Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.parts import Placement, as_part
-from resilient.state.small.rank_state import RankState, is_comparison_due
-from resilient.state.snapshot import RANK, BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.state.parts import Part, as_part
+from resilient.state.small.rank_state import RankSnapshot, RankState, is_comparison_due
+from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
 
@@ -54,7 +55,7 @@ class LiveState:
         self.placement = Placement()
         self.rank_state = rank_state
         self.known_writes = KnownWrites()
-        self._names: dict[str, Node] = {}  # see NAMES; only if there is a checkpoint directory
+        self._names = Manifest()  # with only the further names of the tensors
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
         self.registry: ProtectedObjects | None = None
@@ -94,7 +95,7 @@ class LiveState:
 
         Ranks with whole tensors may make local steps, which must not wait for each other.
         """
-        return bool(self.placement.tables) and self.placement.num_shards > 1
+        return self.placement.has_mesh and self.placement.num_shards > 1
 
     def has_step(self, step: int) -> bool:
         """Return whether this process has the state of a step."""
@@ -116,9 +117,9 @@ class LiveState:
             )
         return self.committed.snapshot
 
-    def part(self, step: int) -> StateSnapshot:
+    def part(self, step: int) -> Part:
         """Return the state with which this process has trained, as a part; see `snapshot`."""
-        return as_part(self.snapshot(step), self.placement, self._names)
+        return as_part(self.snapshot(step), structs.replace(self._names, placement=self.placement))
 
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
@@ -257,13 +258,13 @@ class LiveState:
             self._keep_names()
 
     def _keep_names(self) -> None:
-        """Keep the names that a checkpoint contains; see NAMES."""
-        if self._context.checkpoint_directory is not None and self.registry is not None:
-            self._names = dict(self.registry.state_dict_names())
+        """Keep the names that a manifest contains, because a part outlives the objects."""
+        assert self.registry is not None
+        has_disk = self._context.checkpoint_directory is not None
+        state_dicts = self.registry.state_dict_names() if has_disk else {}
+        self._names = Manifest(aliases=self.registry.aliases, state_dicts=state_dicts)
 
-    def _record(
-        self, step: int, of_rank: tuple[Node, Tensors], *, is_wary: bool = False
-    ) -> CommittedState:
+    def _record(self, step: int, of_rank: RankSnapshot, *, is_wary: bool = False) -> CommittedState:
         """Record the current state as that of a step, and return it. See `read`."""
         assert self.registry is not None
         self.committed = self.read(step, of_rank, is_wary=is_wary)
@@ -275,7 +276,7 @@ class LiveState:
     def read(
         self,
         step: int,
-        of_rank: tuple[Node, Tensors],
+        of_rank: RankSnapshot,
         *,
         is_wary: bool = False,
         is_apart: bool = False,
@@ -289,31 +290,31 @@ class LiveState:
         """
         registry = self.registry
         assert registry is not None
-        tree, others = registry.read_metadata()
-        states = self._read_states(registry, tree)
+        (objects, others), fields = registry.read_objects(), of_rank.tensors
+        optimizers = {entry.name: entry.read() for entry in registry.optimizers}
+        metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields)
+        states = self._all_states(registry)
         compare = is_wary or is_apart or self.num_commits <= FIRST_STEPS
         of_buffers, of_fields = (
             partial(its.take, step, compare=compare, is_apart=is_apart) for its in self._copies
         )
         buffers = of_buffers(registry.read_buffers(), registry.always)
-        tree[RANK], fields = of_rank
         shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
         others |= of_fields(fields, set())
         parameters = registry.parameters
         if self.keeps_copy:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
-        state = CommittedState(StateSnapshot(step, tree, parameters, buffers, states, others))
+        tensors = parameters, buffers, states, others
+        state = CommittedState(StateSnapshot(step, metadata, *tensors, registry.all_entries()))
         if self._is_watched(step):
             state.take_checksums(PARAMETERS)
         if self._context.checkpoint_directory is not None:
             state.take_sample()  # for `KeptResult.end_function`
         return state
 
-    def _read_states(self, registry: ProtectedObjects, tree: dict[str, Node]) -> Tensors:
-        """Return the optimizer state, and add the metadata of the optimizers to the tree."""
-        for entry in registry.optimizers:
-            tree[entry.name] = entry.read()
+    def _all_states(self, registry: ProtectedObjects) -> Tensors:
+        """Return the state that the optimizers have read last."""
         # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
         # of the last call, because other callers may have used `read` in between.
         sources = [entry.states for entry in registry.optimizers]

@@ -16,7 +16,7 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints, Readiness
-from resilient.torch_private.tensors import local_tensor
+from resilient.state.places.part_files import estimate_bytes
 
 _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
@@ -107,8 +107,7 @@ class MemorySaver:
     ) -> bool:
         """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
         began_s = time.thread_time()
-        num_bytes = sum(local_tensor(its).nbytes for its in committed.snapshot.flatten().values())
-        words = checkpoints.report(committed.step, num_bytes + len(self._live.placement.tables))
+        words = checkpoints.report(committed.step, estimate_bytes(committed.snapshot))
         reports = [Readiness(*its) for its in self._context.all_gather([*words])]
         begins = checkpoints.agree(committed.step, reports, is_extra=is_extra)
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of

@@ -14,8 +14,10 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.keeping.memory import MemorySaver
+from resilient.state.manifest import Division
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.restore import Restoration
+from resilient.state.moving.sharding import divide
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
@@ -45,10 +47,12 @@ class Replicas:
         self._unused, self.must_compare = None, False
 
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
-        """Compare the ranks in the next step if a single rank has made the restored one. Its
-        tensors could not differ."""
+        """Compare the ranks in the next step if the restored one had no replicas that could
+        differ."""
         is_whole = not self._live.placement.sharding_id
-        self.must_compare = restoration.was_alone and self._context.world_size > 1 and is_whole
+        self.must_compare = (
+            restoration.had_no_replicas and self._context.world_size > 1 and is_whole
+        )
         if self.must_compare or self._live.placement.was_resized:
             self._unused = rank_shards.UnusedStates(registry)
 
@@ -61,14 +65,14 @@ class Replicas:
         """Raise a `ConfigError` if the state that was just committed cannot follow a mesh."""
         live = self._live
         registry, placement = live.registry, live.placement
-        if registry is None or not placement.tables:
+        if registry is None or not placement.has_mesh:
             return
         # The large values of an owner are in its shard, unless a replica could replace it.
         own = () if self._context.has_replicas else placement.owners
         others = snapshot.others.items()
         shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
-            shard_checks.check_states(registry, snapshot.tree)
+            shard_checks.check_states(registry)
 
     def compare_owners(self) -> None:
         """Make the state of each rank a shard now, if the restore has given an owner large state
@@ -98,10 +102,10 @@ class Replicas:
         placement, registry = live.placement, live.registry
         if registry is None or live.committed is None or placement.num_shards == context.world_size:
             return
-        if not (placement.tables or live.keeps_copy or context.verify_every):
+        if not (placement.has_mesh or live.keeps_copy or context.verify_every):
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
-            if not placement.tables:  # else `check_mesh` knows whether this rank has a replica
+            if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
                 raise _unshardable(object_of(key))
         elif context.rank == 0 and not self._has_named_large:
             # This is no error: a device may be faulty, or only different shards may differ.
@@ -146,13 +150,8 @@ class Replicas:
         assert live.committed is not None
         size, step, group = context.world_size, live.committed.step, context.peers()
         self._unused = unused or self._unused
-        placement = msgspec.structs.replace(
-            live.placement,
-            sharding_id=size,
-            shard=context.rank,
-            num_shards=size,
-            was_resized=self._unused is not None,
-        )
+        placement = divide(live.placement, Division.BY_RANK, range(size), context.rank)
+        placement = msgspec.structs.replace(placement, was_resized=self._unused is not None)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_unsharded()  # they would give all ranks the state of one
         live.placement = placement

@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
+from msgspec import structs
+
 from resilient.host_memory import free_memory_bytes
 from resilient.state.committed import PARAMETERS, CommittedState
 from resilient.state.fingerprint import checksums_of
@@ -19,7 +21,7 @@ from resilient.state.keeping.replay import Replay
 from resilient.state.objects.plain import Replicated
 from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.small.rank_state import with_values_of
-from resilient.state.snapshot import RANK, StateSnapshot, local_of
+from resilient.state.snapshot import StateSnapshot, local_of
 
 
 class _Result(NamedTuple):
@@ -123,7 +125,7 @@ class KeptResult:
         """Let the result, if there is one, replace the state that was just committed."""
         if self._result is not None:
             state = self._live.committed = self.in_place_of(snapshot)
-            self._live.rank_state.accept(state.step, state.snapshot.tree[RANK][0])
+            self._live.rank_state.accept(state.step, state.snapshot.metadata.record)
 
     def in_place_of(self, snapshot: StateSnapshot) -> CommittedState:
         """Return the result in place of this later state of the same step.
@@ -136,9 +138,13 @@ class KeptResult:
         own = [
             name for name, its in self._live.registry.objects.items() if isinstance(its, Replicated)
         ]
-        tree = state.snapshot.tree | {name: snapshot.tree[name] for name in own}
-        tree[RANK] = [with_values_of(snapshot.tree[RANK][0], tree[RANK][0]), tree[RANK][1]]
-        state.snapshot = replace(state.snapshot, step=snapshot.step, tree=tree)
+        kept, later = state.snapshot.metadata, snapshot.metadata
+        metadata = structs.replace(
+            kept,
+            objects=kept.objects | {name: later.objects[name] for name in own},
+            record=with_values_of(later.record, kept.record),
+        )
+        state.snapshot = replace(state.snapshot, step=snapshot.step, metadata=metadata)
         return state
 
     def end_function(self) -> None:

@@ -19,15 +19,15 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.sources import Sources
+from resilient.state.manifest import Placement
 from resilient.state.moving.restore import Holdings, RankOptions, Restoration, offer_of
 from resilient.state.moving.routes import Offer
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, find_owners
-from resilient.state.parts import Placement, placement_of
+from resilient.state.parts import Part
 from resilient.state.places import checkpoint_reader
 from resilient.state.small.rank_state import num_sections_in
-from resilient.state.snapshot import RANK, StateSnapshot
 
 
 class Resumption:
@@ -84,9 +84,7 @@ class Resumption:
             rank_state.begin()
         registry, owners = self._find_owners(registry, on_disk)
         place = msgspec.structs.replace(place, owners=owners)
-        restoration = Restoration(
-            registry, place, old_id, context.rank, group, link, has_tables=registry.is_sharded
-        )
+        restoration = Restoration(registry, place, old_id, context.rank, group, link)
         holdings = self._sources.holdings(point)
         if on_disk is not None:
             holdings.parts = self._read(restoration.shards_to_read(on_disk.num_shards), registry)
@@ -110,8 +108,9 @@ class Resumption:
         if resume_point.kind is ResumeKind.INITIAL:
             live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
         else:
-            tree = live.snapshot(resume_point.step).tree
-            tree[RANK] = [live.rank_state.settle(self._context.peers()), tree[RANK][1]]
+            snapshot = live.snapshot(resume_point.step)
+            record = live.rank_state.settle(self._context.peers())
+            snapshot.metadata = msgspec.structs.replace(snapshot.metadata, record=record)
 
     def _find_owners(
         self, registry: ProtectedObjects, on_disk: Placement | None
@@ -119,7 +118,7 @@ class Resumption:
         """Return a registry that knows which objects only some ranks have, and these ranks.
         Collective.
 
-        On a mesh, the tables say which ranks have a module, and its optimizer follows it.
+        On a mesh, the layouts say which ranks have a module, and its optimizer follows it.
         """
         objects, is_sharded = registry.objects, registry.is_sharded
         owners = find_owners(registry.of_rank if is_sharded else objects, self._context.peers())
@@ -136,7 +135,7 @@ class Resumption:
         context, live = self._context, self._live
         point, record, others = context.resume_point, holdings.record, []
         snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
-        num_sections = num_sections_in(snapshot.tree)
+        num_sections = num_sections_in(snapshot.metadata)
         if point.kind is ResumeKind.MEMORY:
             record = self._find_record(predecessor, num_sections)
             others = live.rank_state.offer(point.step, predecessor)
@@ -156,18 +155,19 @@ class Resumption:
         context = self._context
         if context.resume_point.kind is not ResumeKind.DISK:
             return None
-        return placement_of(
-            checkpoint_reader.load_tree(context.directory(), context.resume_point.step)
-        )
+        return checkpoint_reader.load_manifest(
+            context.directory(), context.resume_point.step
+        ).placement
 
-    def _read(self, shards: Set[int], registry: ProtectedObjects) -> dict[Offer, StateSnapshot]:
+    def _read(self, shards: Set[int], registry: ProtectedObjects) -> dict[Offer, Part]:
         """Read these shards of the resume point from disk."""
         context = self._context
         point, parts = context.resume_point, {}
         for shard in sorted(shards):
             part = checkpoint_reader.load(context.directory(), point.step, shard, context.progress)
             if point.is_start:
-                self._changes.note(registry.fit_objects(part))
+                part, changes = registry.fit_objects(part)
+                self._changes.note(changes)
             parts[offer_of(part)._replace(generation=0)] = part
         return parts
 

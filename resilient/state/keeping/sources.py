@@ -15,9 +15,8 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.moving.restore import Holdings, offer_of
 from resilient.state.moving.routes import Offer
-from resilient.state.parts import placement_of
+from resilient.state.parts import Part
 from resilient.state.small.rank_state import num_sections_in
-from resilient.state.snapshot import StateSnapshot
 
 
 class Sources:
@@ -31,9 +30,9 @@ class Sources:
     def __init__(self, context: RankContext, live: LiveState) -> None:
         self._context = context
         self._live = live
-        self.borrowed: list[StateSnapshot] = []
+        self.borrowed: list[Part] = []
 
-    def parts(self) -> list[StateSnapshot]:
+    def parts(self) -> list[Part]:
         """Return the borrowed parts and then the own one, if it is intact. No tensor is copied."""
         committed = self._live.committed
         if committed is None or not committed.is_intact():
@@ -46,10 +45,12 @@ class Sources:
         found, checkpoints = [], self._context.memory_checkpoints
         committed, placement = self._live.committed, self._live.placement
         if committed is not None and committed.is_intact():
-            num_sections = num_sections_in(committed.snapshot.tree)
+            num_sections = num_sections_in(committed.snapshot.metadata)
             found.append(placement.state_copy(committed.step, "live", num_sections))
         found += [
-            placement_of(its.tree).state_copy(its.step, "copy", num_sections_in(its.tree))
+            its.manifest.placement.state_copy(
+                its.manifest.step, "copy", num_sections_in(its.metadata)
+            )
             for its in self.borrowed
         ]
         in_memory: list[int] = []
@@ -69,14 +70,14 @@ class Sources:
                 holdings.shard = self._live.placement.shard
             holdings.parts = self._parts_of(step, resume_point.sharding_id)
             for its in self._in_memory(step, resume_point.sharding_id):
-                num_sections = num_sections_in(self._read_memory(its).tree)
+                num_sections = num_sections_in(self._read_memory(its).metadata)
                 offer = Offer(its.shard, its.num_shards, its.generation, num_sections, False, True)
                 holdings.in_memory.setdefault(offer, partial(self._read_memory, its))
         return holdings
 
     def newest_parts(
         self, step: int, sharding_id: int, *, from_memory: bool = False
-    ) -> dict[int, StateSnapshot]:
+    ) -> dict[int, Part]:
         """Return the newest part for each shard of a step that this process or its node has.
 
         Args:
@@ -85,8 +86,8 @@ class Sources:
         own = list(self._parts_of(step, sharding_id).values())
         in_memory = [self._read_memory(its) for its in reversed(self._in_memory(step, sharding_id))]
         parts = own + in_memory if from_memory else in_memory + own
-        parts.sort(key=lambda part: placement_of(part.tree).generation)
-        return {placement_of(part.tree).shard: part for part in parts}
+        parts.sort(key=lambda part: part.manifest.placement.generation)
+        return {part.manifest.placement.shard: part for part in parts}
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
@@ -100,21 +101,21 @@ class Sources:
         """Erase the memory checkpoints with a section that only dead ranks have ended."""
         for its in self._in_memory(step, 0):
             assert self._context.memory_checkpoints is not None
-            if num_sections_in(self._read_memory(its).tree) > num_sections:
+            if num_sections_in(self._read_memory(its).metadata) > num_sections:
                 self._context.memory_checkpoints.erase(its)
 
-    def _parts_of(self, step: int, sharding_id: int) -> dict[Offer, StateSnapshot]:
+    def _parts_of(self, step: int, sharding_id: int) -> dict[Offer, Part]:
         """Return the parts of a step that are in this process."""
         return {
             offer_of(part, is_own=number == len(self.borrowed)): part
             for number, part in enumerate(self.parts())
-            if (part.step, placement_of(part.tree).sharding_id) == (step, sharding_id)
+            if (part.manifest.step, part.manifest.placement.sharding_id) == (step, sharding_id)
         }
 
     def _in_memory(self, step: int, sharding_id: int) -> list[MemoryCheckpoint]:
         checkpoints = self._context.memory_checkpoints
         return [] if checkpoints is None else checkpoints.find(step, sharding_id)
 
-    def _read_memory(self, checkpoint: MemoryCheckpoint) -> StateSnapshot:
+    def _read_memory(self, checkpoint: MemoryCheckpoint) -> Part:
         assert self._context.memory_checkpoints is not None
-        return self._context.memory_checkpoints.read(checkpoint).snapshot
+        return self._context.memory_checkpoints.read(checkpoint).part

@@ -16,22 +16,24 @@ ranks get it, and a rank drops it when the parameter has changed and this state 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec import structs
 from torch import Tensor
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, decode, dtype_name, dtype_of, encode, pack, unpack
+from resilient.state.encoding import Node, decode, dtype_name, encode, pack
 from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
 from resilient.state.gather import gather, gather_words
+from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
-from resilient.state.moving.reshard_plan import TensorLayout, whole
 from resilient.state.moving.sharding import Layouts
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of, without
+from resilient.state.parts import Part, as_part
 from resilient.state.small.buffers import PREFIX
 from resilient.state.snapshot import StateSnapshot, Tensors
 
@@ -52,6 +54,13 @@ class _TensorSummary(NamedTuple):
 
 _Survey = dict[str, dict[int, _TensorSummary]]
 """For each tensor, what each rank has of it."""
+
+
+class _RareStates(NamedTuple):
+    """The optimizers of an old rank, with the entries of the tensors that some other rank lacks."""
+
+    entries: dict[str, Entry]
+    optimizers: dict[str, OptimizerMetadata]
 
 
 class UnusedStates:
@@ -146,7 +155,7 @@ def shard_line(key: str, of_some: Collection[str]) -> str:
 
 def spread(
     registry: ProtectedObjects,
-    parts: Mapping[int, StateSnapshot],
+    parts: Mapping[int, Part],
     num_old: int,
     group: Any,
     link: Link,
@@ -163,46 +172,59 @@ def spread(
     Raises:
         ConfigError: some state fits only the old number of ranks.
     """
-    summaries, trees = {}, []
-    states: Tensors = {}
-    for rank, part in parts.items():
-        of_all = without(part, registry.of_some).parameters
-        summaries[rank] = _summarize(registry, of_all | part.states, part.others)
-        trees.append({entry.name: part.tree[entry.name][1] for entry in registry.optimizers})
+    snapshots = {rank: without(its, registry.of_some).snapshot() for rank, its in parts.items()}
+    summaries = {
+        rank: _summarize(registry, its.parameters | its.states, its.others)
+        for rank, its in snapshots.items()
+    }
     survey = _survey(summaries, group)
     limit, is_fatal = _limit(registry, survey)
     message = f"the number of ranks has changed from {num_old} to {len(nodes)}, so {limit}"
     if is_fatal:
         raise ConfigError(f"{message}. Start it with {num_old} ranks")
-    if limit and link.host.rank() == 0:
+    if limit and link.rank == 0:
         note(message)
-    old, new = Layouts({}, {}), {}
-    for key, by_rank in survey.items():
-        if len(by_rank) < num_old:
-            _, dtype, shape = by_rank[min(by_rank)]
-            grid = whole(shape, sorted(by_rank))
-            old.tensors[key] = TensorLayout(dtype, dtype_of(dtype).itemsize, grid)
+    old, saved = _gather_rare(snapshots, survey, num_old, group)
+    own, new = registry.read_tensors(), StateSnapshot(0, entries=old.entries)
 
-    def get(key: str, kind: str) -> Tensor:
-        if (its := old.tensors.get(key)) is None:
-            return states[key]
-        new[key] = registry.memory_for("states", key, dtype_of(its.dtype), its.grid.shape, kind)
-        return new[key]
+    def get(parameter: str, key: str, device: str) -> Tensor:
+        if key not in old.entries:
+            return own.states[key]
+        if key not in new.states:
+            new.states[key] = registry.memory_for(key, old.entries[key])
+        return new.states[key]
 
-    trees = [its for data in gather(encode(trees), group) for its in decode(data)]
     for entry in registry.optimizers:
-        entry.read()
-        states |= entry.states
         # A rank that does not keep the state of a parameter may have an empty dict for it.
-        found = (pair for its in trees for pair in its[entry.name] if type(pair[0]) is int)
+        found = (pair for its in saved for pair in its[entry.name].state.items())
         fullest = dict(sorted(found, key=lambda pair: len(pair[1])))
-        kept = {id(param) for its in entry.keeper.param_groups for param in its["params"]}
-        for index, node in fullest.items():
-            entry.keeper.state.pop(param := entry.params[index], None)
-            if id(param) in kept:
-                entry.keeper.state[param] = unpack(node, get)
-    held = {rank: dict(part.states) for rank, part in parts.items()}
-    reshard(old, held, new, group, nodes=nodes, link=link)
+        ids = {id(param) for its in entry.keeper.param_groups for param in its["params"]}
+        kept = compress(entry.names, (id(param) in ids for param in entry.params))
+        state = {name: fullest[name] for name in kept if name in fullest}
+        entry.write_state(structs.replace(own.metadata.optimizers[entry.name], state=state), get)
+    held = {rank: its.states for rank, its in snapshots.items()}
+    reshard(old, held, as_part(new), group, nodes=nodes, link=link)
+
+
+def _gather_rare(
+    snapshots: Mapping[int, StateSnapshot], survey: _Survey, num_old: int, group: Any
+) -> tuple[Layouts, list[dict[str, OptimizerMetadata]]]:
+    """Return the layouts of the state that only some old ranks had, and the optimizers of each old
+    rank. Collective."""
+    own = [
+        _RareStates(
+            {k: its.entries[k] for k in its.states if len(survey[k]) < num_old},
+            its.metadata.optimizers,
+        )
+        for its in snapshots.values()
+    ]
+    old, saved = Layouts({}, {}, {}), []
+    for data in gather(encode(own), group):
+        for entries, optimizers in decode(data, list[_RareStates]):
+            saved.append(optimizers)
+            for key in entries.keys() - old.entries.keys():
+                old.add_whole(key, entries[key], survey[key])
+    return old, saved
 
 
 def _checksums_in(state: Any) -> Node:
@@ -212,11 +234,8 @@ def _checksums_in(state: Any) -> Node:
 
 def _summarize_live(registry: ProtectedObjects, *, is_sample: bool) -> dict[str, _TensorSummary]:
     """Describe the parameters and the optimizer state as they are now."""
-    tensors = dict(registry.parameters)
-    for entry in registry.optimizers:
-        entry.read()
-        tensors |= entry.states
-    others = registry.read_metadata()[1] if registry.own_formats else {}
+    tensors = registry.parameters | registry.read_tensors().states
+    others = registry.read_objects()[1] if registry.own_formats else {}
     extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
     return _summarize(registry, tensors, others, is_sample=is_sample) | extra
 

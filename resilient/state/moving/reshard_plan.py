@@ -7,23 +7,19 @@ need the new cell. Each rank looks only at the cells that it had, and at those t
 
 The ranks before and after the change are numbered independently. A `World` says which new ranks
 have the data of each old rank. This may be the same process, or others that keep a copy.
-
-Offsets are in elements. A box is one pair (start, stop) for each dim of the whole tensor, and does
-not include stop.
 """
 
 from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import product
 from math import prod
 from operator import attrgetter
 from typing import NamedTuple, TypeAlias, Union
 
-Span: TypeAlias = tuple[int, int]
-Box: TypeAlias = tuple[Span, ...]
+from resilient.state.boxes import Box, Even, Span, common, cut, joined, size_of
 
 PIECE_BYTES = 4 << 20
 """If several ranks could send a box, none of them sends more than this at once."""
@@ -34,27 +30,6 @@ takes part in the transfers of a few cells only."""
 
 
 # ---------------------------------------------------------------- placement of a tensor
-
-
-class Even(NamedTuple):
-    """A dim that is divided as by torch.chunk: into cells of ceil(size / parts), of which the last
-    ones are smaller or empty.
-
-    This is not stored as a list of edges, because with a thousand ranks there would be a thousand
-    edges for each size of a tensor.
-    """
-
-    size: int
-    parts: int
-
-    def span(self, index: int) -> Span:
-        step = -(-self.size // self.parts)
-        return min(index * step, self.size), min((index + 1) * step, self.size)
-
-    def touched(self, start: int, stop: int) -> range:
-        """Return the cells that contain something of start..stop-1, which must not be empty."""
-        step = -(-self.size // self.parts)
-        return range(start // step, (stop - 1) // step + 1)
 
 
 class Edges(NamedTuple):
@@ -188,19 +163,6 @@ class TensorLayout(NamedTuple):
     grid: Grid
 
 
-def joined(spans: Iterable[Span]) -> tuple[Span, ...]:
-    """Return the spans without empty ones. Spans that touch each other are joined."""
-    found: list[Span] = []
-    for start, stop in spans:
-        if start == stop:
-            continue
-        if found and found[-1][1] == start:
-            found[-1] = found[-1][0], stop
-        else:
-            found.append((start, stop))
-    return tuple(found)
-
-
 def overlaid(grids: Sequence[Grid]) -> Grid:
     """Return one grid for several descriptions of the same tensor. A rank has a cell if any
     description says so.
@@ -238,63 +200,6 @@ def _overlaid_split(grids: Sequence[Grid], dim: int) -> Split:
         split = grid.splits[dim]
         edges.update(split.span(index)[1] for index in range(split.parts))
     return Edges(tuple(sorted(edges)) if size else (0, 0))
-
-
-# ---------------------------------------------------------------- boxes
-
-
-def size_of(box: Box) -> int:
-    """Return the number of elements in the box."""
-    size = 1
-    for start, stop in box:
-        size *= stop - start
-    return size
-
-
-def common(a: Box, b: Box) -> Box:
-    """Return the common part of two boxes. If there is none, some dim of the result is empty."""
-    found = []
-    for (start, stop), (other_start, other_stop) in zip(a, b, strict=True):
-        first = start if start > other_start else other_start
-        last = stop if stop < other_stop else other_stop
-        found.append((first, last if last > first else first))
-    return tuple(found)
-
-
-def cut(box: Box, most: int) -> Iterator[Box]:
-    """Divide a box into boxes of at most this many elements, in row-major order. Rows stay whole as
-    far as possible, so that a piece of a contiguous tensor is contiguous."""
-    if size_of(box) <= most:
-        yield box
-        return
-    dim = next(dim for dim, (start, stop) in enumerate(box) if stop - start > 1)
-    start, stop = box[dim]
-    row = size_of(box) // (stop - start)
-    step = max(1, most // row)
-    for begin in range(start, stop, step):
-        end = min(begin + step, stop)
-        yield from cut((*box[:dim], (begin, end), *box[dim + 1 :]), most)
-
-
-def within(spans: Sequence[Sequence[Span]], box: Box) -> Box:
-    """Return the place of a box in the local tensor that consists of these spans (see
-    `Grid.spans_of`)."""
-    found = []
-    for pieces, (start, stop) in zip(spans, box, strict=True):
-        before = 0
-        for first, last in pieces:
-            if first <= start and stop <= last:
-                found.append((before + start - first, before + stop - first))
-                break
-            before += last - first
-        else:
-            raise ValueError(f"{box} is not in {spans}")
-    return tuple(found)
-
-
-def show(box: Box) -> str:
-    """Return a text like "[0:4, 8:16]", which is the index of the box in the whole tensor."""
-    return "[" + ", ".join(f"{start}:{stop}" for start, stop in box) + "]" if box else "[]"
 
 
 # ---------------------------------------------------------------- the plan

@@ -7,7 +7,8 @@ Every job takes this one path, whatever its layout, and wherever its state comes
    each part first. From these offers, each rank computes the same choice.
 2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
    keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
-   mesh, each rank assembles its part from boxes of the old ones; see reshard.py.
+   mesh, each rank assembles its part from boxes of the old ones; see assembly.py. It does the
+   same if only one of the two jobs has a mesh.
 3. **Load.** The part goes into the objects, and each rank gets its own small state.
 
 On a new mesh, a rank frees each old tensor as soon as the tensor has moved. So the rank never has
@@ -18,7 +19,7 @@ checkpoint.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import msgspec
@@ -27,8 +28,9 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.resume_point import lost_text
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
+from resilient.state.manifest import Division, Manifest, Mesh, Placement
 from resilient.state.moving import rank_shards, shard_checks
-from resilient.state.moving.reshard import assemble
+from resilient.state.moving.assembly import assemble
 from resilient.state.moving.routes import (
     Offer,
     Route,
@@ -37,19 +39,20 @@ from resilient.state.moving.routes import (
     rounds_in_groups,
     rounds_of,
 )
-from resilient.state.moving.sharding import exchange, shards_in
+from resilient.state.moving.sharding import Layouts, divide, exchange
 from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
+from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.owners import Owners, heirs_of, large_values_of, without
-from resilient.state.parts import MIN_ID_OF_TABLES, Mesh, Placement, placement_of, sharding_id_of
+from resilient.state.owners import Owners, heirs_of, only, without
+from resilient.state.parts import Part, as_part
 from resilient.state.small.rank_state import (
     RankState,
     num_sections_in,
     record_of,
     without_generators,
 )
-from resilient.state.snapshot import NAMES, PLACEMENT_KEY, RANK, StateSnapshot, on_device
+from resilient.state.snapshot import StateSnapshot, on_device
 
 
 class RankOptions(NamedTuple):
@@ -78,6 +81,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
         shard: see `Holdings`.
+        division: that of its parts. None: it has none, or this does not matter.
         place: the mesh and the rank for which its record was made. None: it has none.
         version: the `RankRecord.version` of this record.
     """
@@ -87,6 +91,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     orders: list[int]
     shard: int
     offers: list[Offer]
+    division: Division | None
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
 
@@ -106,37 +111,37 @@ class Holdings:
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
-    parts: dict[Offer, StateSnapshot] = field(default_factory=dict)
-    in_memory: dict[Offer, Callable[[], StateSnapshot]] = field(default_factory=dict)
+    parts: dict[Offer, Part] = field(default_factory=dict)
+    in_memory: dict[Offer, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
 
 
-def offer_of(part: StateSnapshot, *, is_own: bool = False) -> Offer:
+def offer_of(part: Part, *, is_own: bool = False) -> Offer:
     """Return the description of a part that is in this process."""
-    its = placement_of(part.tree)
-    return Offer(its.shard, its.num_shards, its.generation, num_sections_in(part.tree), is_own)
+    its = part.manifest.placement
+    return Offer(its.shard, its.num_shards, its.generation, num_sections_in(part.metadata), is_own)
 
 
 class Restoration:
     """The restore of one generation, on one rank. Creating it is a collective, as are its methods.
 
     Attributes:
-        placement: how the new generation divides the state, and the place of this rank.
-        shards: the new shard of each rank.
+        placement: the division of the new generation and the place of this rank, after `describe`.
+        shards: the new shard of each rank, after `describe`.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
-        was_alone: the state comes from a single rank, after `describe`.
+        had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
+            does not show whether the ranks of a job without a mesh stay equal.
         old_owners: the `Placement.owners` of the old state, after `load`.
 
     Args:
         place: a placement with only the new mesh, the new generation and the owners.
-        has_tables: the mesh may cut the tensors, or put them on different stages.
         old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
         group: the process group of all ranks, or None if there is only one rank.
 
     Raises:
-        ConfigError: an object cannot be sharded, or the old state is that of another kind of job.
+        ConfigError: an object cannot be sharded.
     """
 
     def __init__(
@@ -147,32 +152,20 @@ class Restoration:
         rank: int,
         group: Any,
         link: Link,
-        *,
-        has_tables: bool,
     ) -> None:
         self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
-        mesh, world_size = place.mesh, place.world_size
-        self._group, self._has_peers = group, group is not None and world_size > 1
-        if old_id is not None and has_tables != (old_id >= MIN_ID_OF_TABLES):
-            kind, advice = ("without", "leave them out") if has_tables else ("with", "use them")
-            raise ConfigError(
-                f"the state to be restored was written by a job {kind} parallel= or FSDP2: "
-                f"{advice}, or choose another --checkpoint-dir"
-            )
-        tables, sharding_id, self.shards = b"", 0, [0] * world_size
-        if has_tables:
+        self._group, self._has_peers = group, group is not None and place.world_size > 1
+        self.placement, self.shards = place, [0] * place.world_size
+        self._layouts: Layouts | None = None
+        if registry.is_sharded:
             shard_checks.check_protectable(registry)
-            tables = exchange(shard_checks.state_of(registry), group, self._orders)
-            sharding_id, self.shards = sharding_id_of(tables, mesh), shards_in(tables, world_size)
-        elif old_id:
-            sharding_id, self.shards = world_size, list(range(world_size))
-        shard = self.shards[rank], max(self.shards) + 1
-        self.placement = Placement(
-            mesh, tables, sharding_id, *shard, place.generation, owners=place.owners
-        )
+            self._layouts = exchange({rank: self._modules().manifest}, group, self._orders)
+            self.shards = self._layouts.shards(place.world_size)
+            self.placement = divide(place, Division.MESH, self.shards, rank, self._layouts.digest)
+        self._old_division: Division | None = None  # see `_Report`
         self.old_owners: Owners = {}
         self.options: list[RankOptions] = []
-        self.was_alone = self.reads_memory = False
+        self.had_no_replicas = self.reads_memory = False
         self._reports: list[_Report] = []
         self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
 
@@ -185,8 +178,9 @@ class Restoration:
         return [its.node for its in self.options]
 
     @property
-    def _is_new_mesh(self) -> bool:
-        return bool(self.placement.tables) and self._old_id != self.placement.sharding_id
+    def _has_new_boxes(self) -> bool:
+        has_mesh = Division.MESH in (self._old_division, self.placement.division)
+        return has_mesh and self._old_id != self.placement.sharding_id
 
     @property
     def heirs(self) -> dict[int, int]:
@@ -213,7 +207,11 @@ class Restoration:
         """
         optimizers = len(self._registry.hooked), self._orders
         offers = [*holdings.parts, *holdings.in_memory]
-        own = _Report(options, *optimizers, holdings.shard, offers)
+        division = None
+        if self._old_id and not self.placement.has_mesh and offers:
+            part = holdings.parts.get(offers[0]) or holdings.in_memory[offers[0]]()
+            division = part.manifest.placement.division
+        own = _Report(options, *optimizers, holdings.shard, offers, division)
         if holdings.record:
             record = record_of(holdings.record)
             place = record.layout, record.rank
@@ -224,9 +222,14 @@ class Restoration:
             gathered = gather(msgspec.msgpack.encode(own), self._group)
             self._reports = [decoder.decode(data) for data in gathered]
         self.options = [its.options for its in self._reports]
-        self.was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
+        self._old_division = next((its.division for its in self._reports if its.division), None)
+        if self._old_division is Division.BY_RANK:
+            self.shards = list(range(len(self.shards)))
+            self.placement = divide(self.placement, Division.BY_RANK, self.shards, self._rank)
+        was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
+        self.had_no_replicas = was_alone or self._old_division is Division.MESH
         first = self._reports[0]
-        for rank, its in enumerate(() if self.placement.tables else self._reports):
+        for rank, its in enumerate(() if self.placement.has_mesh else self._reports):
             if its.num_optimizers != first.num_optimizers:
                 raise ConfigError(
                     f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
@@ -242,17 +245,27 @@ class Restoration:
 
         Without a mesh, DDP has already made the modules equal that the script wants to be equal.
         """
-        if not self.placement.tables:
+        if not self.placement.has_mesh:
             return
         registry = self._registry
         shard_checks.check_groups(registry, self._group)
         firsts = {shard: [rank] for rank, shard in reversed(list(enumerate(self.shards)))}
         parts = {}
         if firsts[self.placement.shard] == [self._rank]:
-            own = StateSnapshot(0, {}, registry.parameters, registry.read_buffers())
-            parts[self.placement.shard] = own
+            parts[self.placement.shard] = self._modules()
         self._copy(parts, firsts, self.shards, registry.memory_for)
-        shard_checks.check_restored(registry, self.placement, StateSnapshot(0), self._group)
+        self._check(StateSnapshot(0))
+
+    def _modules(self) -> Part:
+        """Return the current parameters and buffers."""
+        state = self._registry.read_tensors(with_optimizers=False)
+        return as_part(state, Manifest(aliases=self._registry.aliases))
+
+    def _check(self, loaded: StateSnapshot) -> None:
+        """Compare the state of the ranks, if they have a mesh. Collective."""
+        if self._layouts is not None:
+            mesh = self.placement.mesh
+            shard_checks.check_restored(self._registry, self._layouts, mesh, loaded, self._group)
 
     def load(
         self, step: int, holdings: Holdings, note: Callable[[str], None], *, is_start: bool
@@ -276,7 +289,9 @@ class Restoration:
             for shard, its in mine.items()
         }
         holdings.parts.clear()
-        self._records = [parts[its.shard].tree[RANK][0] for its in mine.values() if not its.is_own]
+        self._records = [
+            parts[its.shard].metadata.record for its in mine.values() if not its.is_own
+        ]
         # All shards of a mesh need the same learning rates. If only some of them may include a
         # section, they all take the metadata of one rank, as on a new mesh.
         versions = {
@@ -284,21 +299,22 @@ class Restoration:
             for by_rank in chosen.values()
             for rank, offer in by_rank.items()
         }
-        if self._is_new_mesh or (self.placement.tables and len(versions) > 1):
+        if self._has_new_boxes or (self.placement.has_mesh and len(versions) > 1):
             part = self._assemble(parts, versions[min(versions)], holdings.give_up, note)
         else:
             part = self._get_whole(parts, chosen, holdings.give_up_own)
-            self._take_owners(placement_of(part.tree).owners)
+            self._take_owners(part.manifest.placement.owners)
         part = without(part, self._registry.of_some - self._registry.objects.keys())
-        if is_start or not step:
-            part = self._registry.with_first_values(part)
-        return self._load(part, parts, note)
+        snapshot = self._load(part, may_lack=is_start or not step)
+        if self.placement.division is Division.BY_RANK:
+            self._spread(part.manifest.placement, parts, note)
+        return snapshot
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
         This rank knows only of its own new objects."""
         registry, old, new = self._registry, self.old_owners.keys(), self.placement.owners.keys()
-        fresh = (new & registry.of_rank.keys()) - old - snapshot.tree.keys()
+        fresh = (new & registry.of_rank.keys()) - old - snapshot.metadata.names
         gone = old - new - registry.objects.keys()
         changes = [f"{name} is new" for name in sorted(fresh)]
         return changes + [f"{name} is not protected any more" for name in sorted(gone)]
@@ -310,39 +326,39 @@ class Restoration:
             owners: Owners = {name: (0,) for name in old if name in self._registry.objects}
             self.placement = msgspec.structs.replace(self.placement, owners=owners)
 
-    def _share_owners(self, parts: Mapping[int, StateSnapshot]) -> None:
+    def _share_owners(self, parts: Mapping[int, Part]) -> None:
         """Learn the old owners before any part has moved. Collective."""
-        found = [encode(placement_of(its.tree).owners) for its in parts.values()][:1]
+        found = [encode(its.manifest.placement.owners) for its in parts.values()][:1]
         if self._has_peers:
             (found,) = gather_distinct([b"".join(found)], self._group)
         self._take_owners(msgspec.msgpack.decode(next(filter(None, found)), type=Owners))
 
     def _assemble(
         self,
-        parts: dict[int, StateSnapshot],
+        parts: dict[int, Part],
         source: int,
         give_up: Callable[[], None],
         note: Callable[[str], None],
-    ) -> StateSnapshot:
-        """Return the part of this rank on a new mesh; see `assemble`.
+    ) -> Part:
+        """Return the part of this rank if it has other boxes than before; see `assemble`.
 
-        The tables list the modules of the owners, but not their large values. These move whole.
+        The layouts list the modules of the owners, but not their large values. These move whole.
         """
         self._share_owners(parts)
         registry, rank = self._registry, self._rank
-        names = registry.of_some  # on a mesh, no module is among them
-        large = {
-            record_of(its.tree[RANK][0]).rank: large_values_of(its, names) for its in parts.values()
-        }
+        in_modules = {name for its in parts.values() for name in its.manifest.state_dicts}
+        names = registry.of_some - in_modules
+        large = {record_of(its.metadata.record).rank: only(its, names) for its in parts.values()}
         for shard in parts:
             parts[shard] = without(parts[shard], names)
-        part = assemble(
-            registry, parts, source, self._group, self._link, self._nodes, give_up, note
-        )
+        for param in () if registry.is_sharded else registry.parameters.values():
+            allocate(param)  # a survivor without a mesh expects to keep its old memory
+        world = self._group, self._link, self._nodes
+        part = as_part(assemble(registry, parts, source, *world, give_up, note))
         if not self.old_owners:
             return part
         holders: dict[int, list[int]] = {}
-        own = encode([old for old, its in large.items() if its.tree])
+        own = encode([old for old, its in large.items() if its.metadata.fields])
         for holder, data in enumerate(gather(own, self._group)):
             for old in decode(data):
                 holders.setdefault(old, []).append(holder)
@@ -351,20 +367,18 @@ class Restoration:
             if lacking := sorted({its for its in heirs if heirs[its] == old}.difference(ranks)):
                 large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
         self._link.confirm()
-        if (mine := large.get(heirs.get(rank, -1))) is not None:
-            part.tree[RANK] = [part.tree[RANK][0], part.tree[RANK][1] | mine.tree]
-            part.others |= mine.others
-        return part
+        mine = large.get(heirs.get(rank, -1))
+        return part if mine is None else part.together_with(mine)
 
     def _get_whole(
         self,
-        parts: dict[int, StateSnapshot],
+        parts: dict[int, Part],
         chosen: Mapping[int, Mapping[int, Offer]],
         give_up_own: Callable[[], None],
-    ) -> StateSnapshot:
+    ) -> Part:
         """Return the old part with which this rank continues, if nothing has to be cut."""
         wanted, memory_for = self.shards, self._registry.memory_for
-        if not self.placement.tables:
+        if not self.placement.has_mesh:
             heirs = {}
             if self._old_id and len(chosen) != len(self.shards):
                 self._share_owners(parts)
@@ -383,11 +397,9 @@ class Restoration:
             give_up_own()
             parts.clear()
         if offer and offer.is_in_memory:  # the optimizers must not write to a checkpoint
-            states = {
-                key: memory_for("states", key, its.dtype, its.shape, "cpu").copy_(its)
-                for key, its in part.states.items()
-            }
-            return replace(part, states=states)
+            entries, states = part.manifest.entries, part.snapshot().states.items()
+            copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in states}
+            return part._replace(tensors=part.tensors | copies)
         return part
 
     def _choose(self, step: int) -> dict[int, dict[int, Offer]]:
@@ -409,11 +421,11 @@ class Restoration:
 
     def _copy(
         self,
-        parts: Mapping[int, StateSnapshot],
+        parts: Mapping[int, Part],
         holders: Mapping[int, Sequence[int]],
         wanted: Sequence[int],
         memory: Memory,
-    ) -> StateSnapshot:
+    ) -> Part:
         """Give each rank the whole part that it wants, and return that of this rank.
 
         Args:
@@ -429,8 +441,8 @@ class Restoration:
         return parts[wanted[self._rank]]
 
     def _copy_in_groups(
-        self, part: StateSnapshot | None, offers: Mapping[int, Offer], memory: Memory
-    ) -> StateSnapshot:
+        self, part: Part | None, offers: Mapping[int, Offer], memory: Memory
+    ) -> Part:
         """Do the work of `_copy` with DiLoCo, where the optimizer state differs between groups."""
         # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
         origins = {
@@ -448,31 +460,31 @@ class Restoration:
 
     # ------------------------------------------------------------ loading
 
-    def _load(
-        self, part: StateSnapshot, parts: Mapping[int, StateSnapshot], note: Callable[[str], None]
-    ) -> StateSnapshot:
-        """Load a part into the objects, and return it without its placement.
+    def _load(self, part: Part, *, may_lack: bool) -> StateSnapshot:
+        """Load a part into the objects, and return it as a snapshot.
 
         Args:
-            parts: the old parts that this rank has, by shard.
+            may_lack: the part may lack modules that only some ranks have.
         """
-        old, registry = placement_of(part.tree), self._registry
-        tree = {key: its for key, its in part.tree.items() if key not in (PLACEMENT_KEY, NAMES)}
+        registry, snapshot = self._registry, part.snapshot()
+        if may_lack:
+            snapshot = registry.with_first_values(snapshot)
         # The modules cannot say on which device a buffer belongs that they have not created yet.
-        absent = (old.devices.keys() & part.buffers.keys()) - registry.read_buffers().keys()
-        late = {key: on_device(part.buffers[key], old.devices[key]) for key in absent}
-        snapshot = replace(part, tree=tree, buffers=part.buffers | late)
-        registry.restore(snapshot, old.shapes)
-        if self.placement.tables:
-            shard_checks.check_restored(registry, self.placement, snapshot, self._group)
-        elif self._old_id:
-            is_resized = old.num_shards != len(self.shards)
-            if is_resized:
-                ranks = self._group, self._link, self._nodes
-                rank_shards.spread(registry, parts, old.num_shards, *ranks, note)
-            was_resized = old.was_resized or is_resized
-            self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
+        for key in snapshot.buffers.keys() - registry.read_buffers().keys():
+            snapshot.buffers[key] = on_device(snapshot.buffers[key], snapshot.entries[key].device)
+        registry.restore(snapshot)
+        self._check(snapshot)
         return snapshot
+
+    def _spread(
+        self, old: Placement, parts: Mapping[int, Part], note: Callable[[str], None]
+    ) -> None:
+        """Complete the state of this rank, if the old shards were those of more or fewer ranks."""
+        if is_resized := old.num_shards != len(self.shards):
+            ranks = self._group, self._link, self._nodes
+            rank_shards.spread(self._registry, parts, old.num_shards, *ranks, note)
+        was_resized = old.was_resized or is_resized
+        self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
 
     def restore_rank(
         self, state: RankState, snapshot: StateSnapshot, own: bytes | None, others: list[bytes]
@@ -490,14 +502,14 @@ class Restoration:
             others: the result of `RankState.offer`.
         """
         mesh, rank = self.placement.mesh, self._rank
-        num_sections = num_sections_in(snapshot.tree)  # later sections have not ended
+        num_sections = num_sections_in(snapshot.metadata)  # later sections have not ended
         others = [data for data in others if record_of(data).num_sections <= num_sections]
         found = [*self._records, *([own] if own else []), *others]
         if self._has_peers:
             found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
         data = _newest_by_rank(found, mesh).get(rank) or self._of_other_mesh(found, own)
         generators_of = None
-        if mesh[2] > 1 and record_of(snapshot.tree[RANK][0]).layout != mesh:
+        if mesh[2] > 1 and record_of(snapshot.metadata.record).layout != mesh:
             first = rank - rank % mesh[2]
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first

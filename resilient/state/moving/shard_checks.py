@@ -3,64 +3,28 @@
 The functions refuse objects that could not follow their parameters to other ranks, and compare the
 state that the ranks have restored. Each error message says what to do. If ranks are compared, all
 of them raise the same error.
-
-An entry in the optimizer state of a parameter, such as "exp_avg", is called a *slot*.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from collections.abc import Mapping
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.state.encoding import Node, decode, dtype_name, encode, pack, unpack
+from resilient.state.boxes import show, size_of
+from resilient.state.encoding import decode, encode, pack
 from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, group_of
-from resilient.state.moving.reshard_plan import show, size_of
-from resilient.state.moving.sharding import Layouts, StateTensor, layouts_of, with_states
-from resilient.state.objects.optimizers import groups_of, label_of, labels_of, names_of
+from resilient.state.manifest import Mesh
+from resilient.state.moving.sharding import Layouts
+from resilient.state.objects.optimizers import is_counter
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.parts import Mesh, Placement
-from resilient.state.snapshot import StateSnapshot
+from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor
-
-Values: TypeAlias = dict[tuple[str, str], dict[str, Node]]
-"""Optimizer state that is not a tensor: (optimizer, parameter) -> slot -> encoded value."""
-
-
-def state_of(registry: ProtectedObjects, *, with_optimizers: bool = False) -> dict[str, Tensor]:
-    """Return the tensors of the protected objects by name. Tied parameters have all of their names.
-
-    Args:
-        with_optimizers: also return the optimizer state, with the names of `label_of`.
-    """
-    found = {**registry.parameters, **registry.read_buffers()}
-    found.update((alias, found[name]) for alias, name in registry.aliases.items())
-    if with_optimizers:
-        found.update((its.label, its.tensor) for its in slots_of(registry))
-    return found
-
-
-class SlotTensor(NamedTuple):
-    """A tensor in the optimizer state of a parameter. `label` is the result of `label_of`."""
-
-    label: str
-    slot: str
-    tensor: Tensor
-    param: Tensor
-
-
-def slots_of(registry: ProtectedObjects) -> Iterator[SlotTensor]:
-    """Yield each tensor in the optimizer state."""
-    for entry in registry.optimizers:
-        for name, param in zip(entry.names, entry.params, strict=True):
-            for slot, value in entry.optimizer.state.get(param, {}).items():
-                if isinstance(value, Tensor):
-                    yield SlotTensor(label_of(entry.name, name, slot), slot, value, param)
 
 
 def check_protectable(registry: ProtectedObjects) -> None:
@@ -85,7 +49,7 @@ def check_protectable(registry: ProtectedObjects) -> None:
                 "has: without a name it cannot be found again on another mesh; give its module to "
                 "job.protect() too"
             )
-    _, others = registry.read_metadata()
+    _, others = registry.read_objects()
     check_others(others)
 
 
@@ -115,7 +79,7 @@ def check_groups(registry: ProtectedObjects, group: Any) -> None:
     """
     mine: Groups = {}
     for entry in registry.optimizers:
-        groups = [unpack(node, no_tensor) for node in groups_of(entry.read())]
+        groups = entry.hyperparameters()
         mine[entry.name] = [{str(key): repr(values[key]) for key in values} for values in groups]
     (all_groups,) = gather_distinct([encode(mine)], group)
     first = decode(all_groups[0])
@@ -158,9 +122,7 @@ def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
     _, dp, tp = mesh
     stages_of: dict[int, list[int]] = {}  # by the id of `holders`
     for name in registry.parameters:
-        listed = layouts.find(name)
-        assert listed is not None
-        holders = layouts.tensors[listed].grid.holders
+        holders = layouts.tensors[name].grid.holders
         if id(holders) not in stages_of:
             ranks = {rank for cell in holders.cells for rank in cell}
             stages_of[id(holders)] = sorted({rank // (dp * tp) for rank in ranks})
@@ -174,43 +136,26 @@ def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
             )
 
 
-def check_states(registry: ProtectedObjects, tree: Mapping[str, Node]) -> None:
-    """Raise ConfigError if some optimizer state could not follow its parameter to another rank."""
-    values_of(registry, tree)
-    for label, _, tensor, param in slots_of(registry):
-        if is_dtensor(tensor) and tensor.ndim and tensor.shape != param.shape:
-            raise ConfigError(
-                f"{label} is a DTensor with another shape than its parameter, which cannot "
-                "be resharded: use another optimizer, or DistributedDataParallel"
-            )
-
-
-def values_of(registry: ProtectedObjects, tree: Mapping[str, Node]) -> Values:
-    """Return the optimizer state that is not a tensor, for example a step counter that is a number.
-
-    Args:
-        tree: the metadata of any part.
-
-    Raises:
-        ConfigError: a value cannot follow its parameter to another rank. The message names it.
-    """
-    a_tensor = torch.empty(0)
-    found: Values = {}
-    for name in (entry.name for entry in registry.optimizers):
-        params = [param for group in names_of(tree[name]) for param in group]
-        for index, node in tree[name][1]:
-            state = unpack(node, lambda key, kind: a_tensor)
-            if type(index) is not int or not isinstance(state, dict):
+def check_states(registry: ProtectedObjects) -> None:
+    """Raise ConfigError if the optimizer state that was read last could not follow its parameters
+    to other ranks."""
+    for entry in registry.optimizers:
+        names = dict(zip(map(id, entry.params), entry.names, strict=True))
+        for owner, state in entry.optimizer.state.items():
+            name = names.get(id(owner)) if isinstance(owner, Tensor) else owner
+            if name is owner or not isinstance(state, dict):
                 raise ConfigError(
-                    f"{name} has state that belongs to no parameter ({index!r}) and cannot be "
+                    f"{entry.name} has state that belongs to no parameter ({name!r}) and cannot be "
                     "resharded: use another optimizer, or leave parallel= out"
                 )
-            for slot, value in state.items():
-                if value is not a_tensor:
-                    label = f"{params[index]}/{slot}"
-                    slots = found.setdefault((name, params[index]), {})
-                    slots[slot] = pack(value, label, _refuse_inner)
-    return found
+            values = {key: its for key, its in state.items() if not isinstance(its, Tensor)}
+            pack(values if name else {}, f"{entry.name}.state.{name}", _refuse_inner)
+        for key, tensor in entry.states.items():
+            if is_dtensor(tensor) and tensor.ndim and not entry.entries[key].is_like_parameter:
+                raise ConfigError(
+                    f"{key} is a DTensor with another shape or placement than its parameter, which "
+                    "cannot be resharded: use another optimizer, or DistributedDataParallel"
+                )
 
 
 def _refuse_inner(path: str, tensor: Tensor) -> str:
@@ -221,13 +166,8 @@ def _refuse_inner(path: str, tensor: Tensor) -> str:
     )
 
 
-def no_tensor(key: str, kind: str) -> Tensor:
-    """Raise CheckpointCorrupt, because a tensor is not allowed here."""
-    raise CheckpointCorrupt(f"{key} must not be a tensor")
-
-
 def check_restored(
-    registry: ProtectedObjects, placement: Placement, part: StateSnapshot, group: Any
+    registry: ProtectedObjects, layouts: Layouts, mesh: Mesh, part: StateSnapshot, group: Any
 ) -> None:
     """Check the state that the ranks of a mesh have restored. Collective.
 
@@ -240,35 +180,32 @@ def check_restored(
         ConfigError: see `_check_stages`.
         CheckpointCorrupt: something is wrong. All ranks raise this error.
     """
-    states, described = {}, []
-    for label, slot, tensor, _ in slots_of(registry):
-        states[label] = tensor
-        # Only ranks with the same part of a parameter must agree, except in the number of steps.
-        is_counter = slot == "step" and not tensor.ndim
-        dtype = dtype_name(tensor.dtype)
-        described.append(StateTensor(label, dtype, (*tensor.shape,), is_like_param=not is_counter))
-    layouts = with_states(layouts_of(placement.tables), described)
-    _check_stages(registry, layouts, placement.mesh)
-    lost = [label for label in labels_of(part).values() if label not in states]
-    if problem := _find_inconsistency(registry.parameters | states, layouts, lost, group):
+    _check_stages(registry, layouts, mesh)
+    state = registry.read_tensors()
+    lost = [name for name in part.states if name not in state.states]
+    if problem := _find_inconsistency(state, layouts, lost, group):
         raise CheckpointCorrupt(f"the state is inconsistent: {problem}", step=part.step)
 
 
-def _find_inconsistency(
-    tensors: Mapping[str, Tensor], layouts: Layouts, lost: list[str], group: Any
-) -> str:
+def _find_inconsistency(state: StateSnapshot, layouts: Layouts, lost: list[str], group: Any) -> str:
     """Return what is wrong with the tensors of all ranks, or "". Collective.
 
     Args:
+        layouts: of the parameters and the buffers, by rank.
         lost: the names of the optimizer state that this rank lacks.
     """
     rank = dist.get_rank(group_of(group))
-    samples, cells = {}, {}
-    for name, tensor in tensors.items():
-        listed = layouts.find(name) or name
-        holders = layouts.tensors[listed].grid.holders
+    samples: Tensors = {}
+    cells: dict[str, list[int]] = {}
+    for name, tensor in (state.parameters | state.states).items():
+        # Only ranks with the same part of a parameter must agree, except in the number of steps.
+        layout = layouts.tensors.get(state.entries[name].parameter or name)
+        if layout is None or (name in state.states and is_counter(name, tensor.shape)):
+            samples[name], cells[name] = sample_of(tensor), []
+            continue
+        holders = layout.grid.holders
         if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
-            samples[listed], cells[listed] = sample_of(tensor), [*holders.cells_of(rank)]
+            samples[name], cells[name] = sample_of(tensor), [*holders.cells_of(rank)]
     own = [[name, cells[name], checksum] for name, checksum in checksums_of(samples).items()]
     (gathered,) = gather_distinct([encode([lost, own])], group)
     first: dict[tuple[str, tuple[int, ...]], tuple[int, int]] = {}

@@ -21,21 +21,16 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.state.encoding import decode, dtype_name, dtype_of, encode
+from resilient.state.boxes import Box, Even, cut, size_of, within
+from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.gather import group_of
+from resilient.state.manifest import Entry, Manifest, Metadata, Scope
 from resilient.state.moving import reshard_plan
-from resilient.state.moving.reshard_plan import (
-    Box,
-    Even,
-    Grid,
-    Holders,
-    ReshardPlan,
-    TensorLayout,
-    Transfer,
-)
+from resilient.state.moving.reshard_plan import Grid, Holders, ReshardPlan, TensorLayout, Transfer
 from resilient.state.moving.routes import Route
 from resilient.state.objects.fills import take_over
-from resilient.state.snapshot import StateSnapshot, Tensors, local_of
+from resilient.state.parts import Part
+from resilient.state.snapshot import Tensors, local_of, narrow
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of
 from resilient.torch_private.tensors import local_tensor
@@ -46,20 +41,20 @@ BUDGET_BYTES = 64 << 20
 ALONE_BYTES = 256 << 10  # larger boxes get their own message, without a copy if possible
 _ALIGNMENT = 16  # of boxes that share a message: the largest itemsize
 
-Memory = Callable[[str, str, torch.dtype, Sequence[int], str], Tensor]
-"""A function (section, key, dtype, shape, device type) that returns the tensor to receive into."""
+Memory = Callable[[str, Entry], Tensor]
+"""A function that returns the tensor to receive into, given its name and its entry."""
 
 
-def new_memory(section: str, key: str, dtype: torch.dtype, shape: Any, kind: str) -> Tensor:
+def new_memory(name: str, entry: Entry) -> Tensor:
     """Return a new tensor in host memory; see `Memory`."""
-    return torch.empty(shape, dtype=dtype, device="cpu")
+    return entry.empty()
 
 
 class Link(NamedTuple):
     """The connections between the ranks of a group.
 
     Attributes:
-        host: a backend of gloo.
+        host: a backend of gloo. None: this process is alone.
         device: a backend of NCCL. None: the tensors go through gloo, too.
         confirm: all ranks call this after their messages. It raises an exception if NCCL may have
             delivered wrong values, because it was aborted.
@@ -70,6 +65,10 @@ class Link(NamedTuple):
     device: Any = None
     confirm: Callable[[], None] = lambda: None
     progress: Callable[[], None] = lambda: None
+
+    @property
+    def rank(self) -> int:
+        return 0 if self.host is None else int(self.host.rank())
 
     @staticmethod
     def of(group: Any) -> Link:
@@ -88,16 +87,16 @@ class Moved(NamedTuple):
 
 
 def copy_parts(
-    parts: Mapping[int, StateSnapshot],
+    parts: Mapping[int, Part],
     routes: Mapping[int, Route],
     link: Link,
     memory: Memory = new_memory,
     nodes: Sequence[int] = (),
-) -> dict[int, StateSnapshot]:
+) -> dict[int, Part]:
     """Send whole parts on their routes, all at once. Return those that this rank has received.
 
-    The senders share the work for the parameters and the optimizer state. Everything else may
-    differ between them, so it comes from the first one. Call `link.confirm` afterwards.
+    The senders share the work for the tensors with the scope SHARED. Everything else may differ
+    between them, so it comes from the first one. Call `link.confirm` afterwards.
 
     Args:
         parts, routes: by shard. Nobody may write to the tensors of the parts until this returns.
@@ -105,34 +104,30 @@ def copy_parts(
             the first one is overwritten, and its errors are raised here.
         nodes: the node of each rank. A rank prefers to receive from its own node.
     """
-    rank, received = link.host.rank(), {}
+    rank, received = link.rank, {}
     old, new, held, targets = {}, {}, {}, {}
     for shard, (senders, receivers) in sorted(routes.items()):
         if rank not in senders and rank not in receivers:
             continue
-        tensors = {} if rank in receivers else parts[shard].flatten()
-        entries: list[Any]
         if rank == senders[0]:
-            locals_ = ((name, local_tensor(its)) for name, its in tensors.items())
-            entries = [[n, dtype_name(t.dtype), [*t.shape], t.device.type] for n, t in locals_]
-            description = encode([parts[shard].step, parts[shard].tree, entries])
-            _send_bytes(description, [*senders[1:], *receivers], link.host)
+            manifest, metadata, _ = parts[shard]
+            _send_bytes(encode([manifest, metadata]), [*senders[1:], *receivers], link.host)
         else:
-            step, tree, entries = decode(_receive_bytes(senders[0], link.host))
+            description = _receive_bytes(senders[0], link.host)
+            manifest, metadata = decode(description, tuple[Manifest, Metadata])
         if rank in receivers:
-            received[shard] = StateSnapshot(step, tree)
+            received[shard] = Part(manifest, metadata, {})
         of_all, of_first, wanting = (Holders([its]) for its in (senders, senders[:1], receivers))
-        for name, dtype, shape, kind in entries:
-            (section, _, key), label = name.partition(" "), f"{name} {shard}"
-            splits, itemsize = [Even(size, 1) for size in shape], dtype_of(dtype).itemsize
-            holders = of_all if section in ("parameters", "states") else of_first
-            old[label] = TensorLayout(dtype, itemsize, Grid(splits, holders))
-            new[label] = TensorLayout(dtype, itemsize, Grid(splits, wanting))
+        for name, entry in manifest.entries.items():
+            label, itemsize = f"{name} {shard}", dtype_of(entry.dtype).itemsize
+            splits = [Even(size, 1) for size in entry.local_shape]
+            holders = of_all if entry.scope is Scope.SHARED else of_first
+            old[label] = TensorLayout(entry.dtype, itemsize, Grid(splits, holders))
+            new[label] = TensorLayout(entry.dtype, itemsize, Grid(splits, wanting))
             if rank in receivers:
-                target = memory(section, key, dtype_of(dtype), shape, kind)
-                targets[label] = received[shard].section(section)[key] = target
-            elif name in tensors:
-                held[label] = tensors[name]
+                targets[label] = received[shard].tensors[name] = memory(name, entry)
+            elif name in parts[shard].tensors:
+                held[label] = parts[shard].tensors[name]
     where = {its: [its] for senders, _ in routes.values() for its in senders}
     plan = reshard_plan.plan(
         old, new, reshard_plan.World(nodes or [0] * link.host.size(), where), rank
@@ -196,12 +191,12 @@ class Boxes:
     def source(self, name: str, box: Box, held: int) -> Tensor:
         """Return a box of an old tensor, from the part of the old rank `held`."""
         spans = self._old[name].grid.spans_of(held)
-        return _narrow(local_of(self._held[held][name]), reshard_plan.within(spans, box))
+        return narrow(local_of(self._held[held][name]), within(spans, box))
 
     def target(self, name: str, box: Box) -> Tensor:
         """Return the memory of a box in a new tensor."""
         spans = self._new[name].grid.spans_of(self._rank)
-        return _narrow(self._target(name), reshard_plan.within(spans, box))
+        return narrow(self._target(name), within(spans, box))
 
     def keep(self, name: str, held: int) -> int:
         """Use the part of an old rank for a new tensor with the same elements.
@@ -253,14 +248,6 @@ class Boxes:
         return found
 
 
-def _narrow(tensor: Tensor, box: Box) -> Tensor:
-    """Return a view of a box in a tensor."""
-    for dim, (start, stop) in enumerate(box):
-        if stop - start != tensor.shape[dim]:
-            tensor = tensor.narrow(dim, start, stop - start)
-    return tensor
-
-
 # ---------------------------------------------------------------- messages
 
 
@@ -300,8 +287,8 @@ def _messages(
     open_to: dict[int, _Message] = {}
     for transfer in transfers:
         size = itemsize(transfer.name)
-        for index, box in enumerate(reshard_plan.cut(transfer.box, max(1, most // size))):
-            num_bytes = reshard_plan.size_of(box) * size
+        for index, box in enumerate(cut(transfer.box, max(1, most // size))):
+            num_bytes = size_of(box) * size
             order = transfer.order, index
             part = _BoxInMessage(transfer.name, box, transfer.held, 0, num_bytes)
             if num_bytes >= min(ALONE_BYTES, most):

@@ -11,17 +11,20 @@ tensors. They are copied only if they do not fit.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain, islice
 from operator import is_, methodcaller
 from typing import Any
 
 import torch
+from msgspec import structs
 from torch import Tensor
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, pack, unpack
+from resilient.state.encoding import Node, dtype_of, pack, unpack
+from resilient.state.manifest import Entry, OptimizerMetadata, ParameterGroup, Scope, entry_of
 from resilient.state.objects.plain import Replicated
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor, local_tensor
@@ -42,10 +45,10 @@ class OptimizerEntry:
     Attributes:
         keeper: the optimizer that has the state; see `keeper_of`.
         params: the parameters of all groups.
-        names: their names. The optimizer state refers to parameters by position, so their order
-            must not change.
+        names: their names. Some optimizers depend on their order, so it must not change.
         first_groups: copies of the parameter groups at `job.protect`.
-        states: the state tensors by name, such as "optimizer.state.0.exp_avg".
+        states: the state tensors by name, such as "optimizer.state.model.weight.exp_avg".
+        entries: of these tensors.
     """
 
     def __init__(self, name: str, optimizer: Optimizer) -> None:
@@ -54,27 +57,33 @@ class OptimizerEntry:
         self.names: list[str] = []
         self.first_groups = list(map(_copy_of, optimizer.param_groups))
         self.states: Tensors = {}
+        self.entries: dict[str, Entry] = {}
+        self._indexes: dict[str, int] = {}  # in `params`, by name
         # All values of the state at the last `read`. None: the next `read` must encode them again.
         self._values: list[Any] | None = None
-        self._state_node: Node = None
+        self._state: dict[str, Node] = {}
+        self._other_state: Node = {}
         self._group_values: list[list[Any] | None] = []
         self._group_nodes: list[Node] = []
         self._names_by_group: list[list[str]] = []
         self._is_regrouped = False
-        self._groups_node: Node = None
+        self._groups: list[ParameterGroup] = []
         self.look_again()
 
     def look_again(self) -> None:
-        """Accept the current parameter groups. The caller must set `names` again."""
+        """Accept the current parameter groups. Call `set_names` afterwards."""
         groups = self.optimizer.param_groups
         self.params: list[Tensor] = [param for group in groups for param in group["params"]]
         self._sizes = self._read_sizes()
         self._values, self._group_values = None, []
 
+    def set_names(self, names: list[str]) -> None:
+        self.names, self._indexes = names, {name: index for index, name in enumerate(names)}
+
     @property
     def order(self) -> int:
         """A checksum of `names`."""
-        return _order_of(self.names)
+        return zlib.crc32("\n".join(self.names).encode())
 
     def has_new_groups(self) -> bool:
         """Return whether groups or their parameters have changed since `look_again`."""
@@ -100,7 +109,7 @@ class OptimizerEntry:
         for group, first in zip(groups, self.first_groups, strict=True):
             group["params"][:] = first["params"]
 
-    def read(self) -> Node:
+    def read(self) -> OptimizerMetadata:
         """Return the encoded hyperparameters and state. Tensors are replaced by their names in
         `states`.
 
@@ -112,29 +121,55 @@ class OptimizerEntry:
         simple = _ONLY_DICTS.issuperset(map(type, states))
         values = list(chain.from_iterable(map(_values_of, states))) if simple else []
         old = self._values
-        if simple and old is not None and len(old) == len(values) and all(map(is_, old, values)):
-            return [groups, self._state_node]
-        simple = simple and all(isinstance(v, (*_IMMUTABLE, Tensor)) for v in values)
-        self._values = values if simple else None
-        self.states, keys = {}, {}
+        if not simple or old is None or len(old) != len(values) or not all(map(is_, old, values)):
+            self._read_state()
+            simple = simple and all(isinstance(v, (*_IMMUTABLE, Tensor)) for v in values)
+            self._values = values if simple else None
+        return OptimizerMetadata(groups, self._is_regrouped, self._state, self._other_state)
 
-        def put(key: str, tensor: Tensor) -> str:
+    def _read_state(self) -> None:
+        """Encode the state, and describe the tensors that are new."""
+        tensors: Tensors = {}
+        other: dict[Any, Any] = {}
+        keys, entries, by_parameter = {}, {}, {}
+
+        def put(parameter: str, key: str, tensor: Tensor) -> str:
             if id(tensor) not in keys:
-                keys[id(tensor)] = key
-                self.states[key] = tensor
+                while key in tensors:
+                    key += "'"  # {"a": {"b": x}, "a.b": y}
+                keys[id(tensor)], tensors[key] = key, tensor
+                is_new = self.states.get(key) is not tensor
+                entries[key] = (
+                    self._describe(key, tensor, parameter) if is_new else self.entries[key]
+                )
             return keys[id(tensor)]
 
-        indexes = {id(param): index for index, param in enumerate(self.params)}
-        node: list[Any] = []
+        names, path = dict(zip(map(id, self.params), self.names, strict=True)), f"{self.name}.state"
         for owner, state in self.keeper.state.items():
-            index = indexes.get(id(owner)) if isinstance(owner, Tensor) else owner
-            if index is not None:
-                path = f"{self.name}.state.{index}"
-                node.append([pack(index, path, put), pack(state, path, put)])
-        self._state_node = node
-        return [groups, node]
+            if not isinstance(owner, Tensor):
+                other[owner] = state
+            elif name := names.get(id(owner)):
+                by_parameter[name] = pack(state, f"{path}.{name}", partial(put, name))
+        self._state, self._other_state = by_parameter, pack(other, path, partial(put, ""))
+        self.states, self.entries = tensors, entries
 
-    def _read_groups(self) -> list[Node]:
+    def _describe(self, key: str, tensor: Tensor, parameter: str) -> Entry:
+        """Return the entry of a state tensor.
+
+        If its parameter is a DTensor, only a tensor with the same placement is known to have the
+        same elements. Any other one belongs to its shard.
+        """
+        if not parameter:
+            return entry_of(key, local_tensor(tensor), "states")
+        param = self.params[self._indexes[parameter]]
+        is_like = not is_counter(key, tensor.shape) and _placement_of(tensor) == _placement_of(
+            param
+        )
+        scope = Scope.OWN if is_dtensor(param) and not is_like else Scope.SHARED
+        entry = entry_of(key, tensor if is_like else local_tensor(tensor), "states", scope)
+        return structs.replace(entry, parameter=parameter, is_like_parameter=is_like)
+
+    def _read_groups(self) -> list[ParameterGroup]:
         """Return the encoded hyperparameters. Schedulers change them, so they are compared at each
         call. Only the parameter groups that have changed are encoded again."""
         groups = self.optimizer.param_groups
@@ -162,25 +197,22 @@ class OptimizerEntry:
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
             self._group_values[index] = values if immutable else None
         if changed:  # create a new list, because snapshots refer to the old one
-            self._groups_node = [list(self._group_nodes), self._names_by_group, self._is_regrouped]
-        return self._groups_node
+            self._groups = list(map(ParameterGroup, self._group_nodes, self._names_by_group))
+        return self._groups
 
-    def check(self, node: Node) -> None:
+    def check(self, metadata: OptimizerMetadata) -> None:
         """Raise ConfigError if this state belongs to an optimizer with other parameter groups."""
         sizes = self._read_sizes()
-        saved = list(map(len, names_of(node)))
+        saved = [len(group.parameters) for group in metadata.groups]
         if sizes != saved:
             raise ConfigError(
                 f"{self.name} has parameter groups of {sizes} parameters, the state to be restored "
                 f"{saved}: make the same groups, of parameters of the protected modules"
             )
-        if _order_of(chain.from_iterable(names_of(node))) != self.order:
-            # Otherwise, a parameter would get the state of another one.
+        if metadata.parameters != self.names:
             raise ConfigError(f"{self.name} {OTHER_ORDER}")
 
-    def place(
-        self, key: str, tensor: Tensor | None, dtype: torch.dtype, shape: Any, kind: str
-    ) -> Tensor:
+    def place(self, key: str, entry: Entry, tensor: Tensor | None = None) -> Tensor:
         """Return the local part of a state tensor, on the right device and with the right
         strides.
 
@@ -191,15 +223,15 @@ class OptimizerEntry:
         Args:
             key: the name of the tensor, see `states`.
             tensor: None: return a tensor with uninitialised memory.
-            kind: the type of the device on which the tensor was saved.
         """
-        parts = key.removeprefix(f"{self.name}.state.").split(".")
-        index = int(parts[0]) if parts[0].isdigit() else -1
-        if not 0 <= index < len(self.params):
-            return tensor if tensor is not None else torch.empty(shape, dtype=dtype)
+        if (index := self._indexes.get(entry.parameter)) is None:
+            return entry.empty() if tensor is None else tensor
+        shape, dtype = entry.local_shape, dtype_of(entry.dtype)
+        if tensor is not None:
+            shape, dtype = (*tensor.shape,), tensor.dtype
         param = local_tensor(self.params[index])
         device = param.device
-        if kind == "cpu" and parts[-1] == "step" and not self._steps_on_device(index):
+        if entry.device == "cpu" and key.endswith(".step") and not self._steps_on_device(index):
             device = torch.device("cpu")
         like = torch.empty(shape, device="meta")
         if tuple(shape) == tuple(param.shape):
@@ -209,6 +241,13 @@ class OptimizerEntry:
         empty = torch.empty_strided(shape, like.stride(), dtype=dtype, device=device)
         return empty if tensor is None else empty.copy_(tensor)
 
+    def new_tensor(self, key: str, entry: Entry) -> Tensor:
+        """Return an uninitialised state tensor that fits the current sharding of its parameter."""
+        if not entry.is_like_parameter:
+            return self.place(key, entry)
+        param = self.params[self._indexes[entry.parameter]]
+        return torch.empty_like(param, dtype=dtype_of(entry.dtype)).detach()
+
     def _steps_on_device(self, index: int) -> bool:
         """Return whether the optimizer keeps the `step` counter of this parameter on its device."""
         for group in self.optimizer.param_groups:
@@ -217,10 +256,11 @@ class OptimizerEntry:
             index -= len(group["params"])
         return False
 
-    def write_groups(self, node: Node) -> None:
+    def write_groups(self, metadata: OptimizerMetadata) -> None:
         """Restore the hyperparameters. Call this after all schedulers are restored, because their
         `load_state_dict` may have changed the learning rate."""
-        self.set_hyperparameters([unpack(saved, _no_tensor) for saved in groups_of(node)])
+        saved = [unpack(group.hyperparameters, _no_tensor) for group in metadata.groups]
+        self.set_hyperparameters(saved)
 
     def hyperparameters(self) -> list[dict[str, Any]]:
         """Return the parameter groups without their parameters, and with numbers for tensors."""
@@ -237,32 +277,51 @@ class OptimizerEntry:
                 else:
                     group[key] = value
 
-    def write_state(self, node: Node, states: Tensors, shapes: Mapping[str, Any]) -> None:
-        """Restore the optimizer state. The optimizer uses the memory of the tensors in `states`
-        itself if it fits.
+    def restore(self, snapshot: StateSnapshot) -> None:
+        """Restore the hyperparameters and the state. The optimizer uses the memory of the tensors
+        in the snapshot itself if it fits."""
 
-        Args:
-            shapes: see `Placement.shapes`. With the shape of its parameter, a tensor is sharded
-                like this parameter.
-        """
-
-        def get(key: str, kind: str) -> Tensor:
-            if is_dtensor(tensor := states[key]):
+        def get(parameter: str, key: str, device: str) -> Tensor:
+            if is_dtensor(tensor := snapshot.states[key]):
                 return tensor
-            local = self.place(key, tensor, tensor.dtype, tensor.shape, kind)
-            if key not in shapes or shapes[key] != tuple(owner.shape):
+            entry = snapshot.entries[key]
+            local = self.place(key, entry, tensor)
+            if not entry.is_like_parameter or not is_dtensor(self.params[self._indexes[parameter]]):
                 return local
-            sharded = torch.empty_like(owner, dtype=local.dtype)
+            sharded = self.new_tensor(key, entry)
             local_tensor(sharded).set_(local)
             return sharded
 
-        owner: Any
-        self.keeper.state.clear()
-        for index_node, state in node[1]:
-            index = unpack(index_node, _no_tensor)
-            owner = self.params[index] if isinstance(index, int) else index
-            self.keeper.state[owner] = unpack(state, get)
+        self.write_groups(metadata := snapshot.metadata.optimizers[self.name])
+        self.write_state(metadata, get)
+
+    def write_state(
+        self, metadata: OptimizerMetadata, get: Callable[[str, str, str], Tensor]
+    ) -> None:
+        """Replace the state of the optimizer.
+
+        Args:
+            get: returns each tensor, given the name of its parameter and the arguments of `Get`.
+        """
+        state = self.keeper.state
+        state.clear()
+        for name, node in metadata.state.items():
+            state[self.params[self._indexes[name]]] = unpack(node, partial(get, name))
+        state.update(unpack(metadata.other_state, partial(get, "")))
         self._values = None
+
+
+def is_counter(key: str, shape: Sequence[int]) -> bool:
+    """Return whether a tensor of the optimizer state is the number of steps."""
+    return not shape and key.endswith(".step")
+
+
+def _placement_of(tensor: Any) -> tuple[Any, ...]:
+    """Return a value that is equal for tensors of which each rank has the same elements."""
+    if not is_dtensor(tensor):
+        return (tensor.shape,)
+    axes = zip(tensor.placements, tensor.device_mesh.shape, strict=True)
+    return tensor.shape, tensor.device_mesh, *(its for its, size in axes if size > 1)
 
 
 def keeper_of(optimizer: Optimizer) -> Optimizer:
@@ -283,44 +342,6 @@ def keeper_of(optimizer: Optimizer) -> Optimizer:
         f"{type(optimizer).__name__} has no torch optimizer for the parameters of this rank: "
         "remove overlap_with_ddp=True, or use another optimizer"
     )
-
-
-def was_regrouped(node: Node) -> bool:
-    """Return whether the script has changed the parameters of a group during the training.
-    Otherwise, other parameters mean that it builds another optimizer now."""
-    return bool(node[0][2])
-
-
-def groups_of(node: Node) -> list[Node]:
-    """Return the hyperparameters of each parameter group from the result of
-    `OptimizerEntry.read`."""
-    return node[0][0]  # type: ignore[no-any-return]
-
-
-def label_of(optimizer: str, param: str, slot: str) -> str:
-    """Return the name of a value in the optimizer state, such as "model.weight/exp_avg of adam".
-
-    Several optimizers may train one parameter. Its name is everything before the last slash.
-    """
-    return f"{param}/{slot} of {optimizer.replace('/', '.')}"
-
-
-def labels_of(snapshot: StateSnapshot) -> dict[str, str]:
-    """Return the `label_of` each tensor of the optimizer state, which depends on no position."""
-    params: dict[str, list[str]] = {}
-    labels = {}
-    for key in snapshot.states:
-        name, _, rest = key.partition(".state.")
-        index, _, slot = rest.partition(".")
-        if name not in params:
-            params[name] = list(chain.from_iterable(names_of(snapshot.tree[name])))
-        labels[key] = label_of(name, params[name][int(index)], slot)
-    return labels
-
-
-def names_of(node: Node) -> list[list[str]]:
-    """Return the names of the parameters of each group from the result of `OptimizerEntry.read`."""
-    return node[0][1]  # type: ignore[no-any-return]
 
 
 class KeptGradients(Replicated):
@@ -356,10 +377,6 @@ class KeptGradients(Replicated):
         for param, is_kept in zip(self._params(), state["are_kept"], strict=False):
             if is_kept and param.grad is None:
                 param.grad = torch.zeros_like(param, dtype=param.grad_dtype)
-
-
-def _order_of(names: Iterable[str]) -> int:
-    return zlib.crc32("\n".join(names).encode())
 
 
 def _copy_of(group: dict[str, Any]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ objects may differ between the ranks, so `RankState` reads them.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from itertools import chain, compress, repeat
@@ -15,21 +16,21 @@ from operator import is_not, methodcaller
 from typing import Any, NamedTuple
 
 import torch
+from msgspec import structs
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, check_tensor, pack, unpack
+from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
+from resilient.state.manifest import Entry, Metadata, Scope, entry_of
 from resilient.state.objects.fills import allocate, take_over
-from resilient.state.objects.optimizers import OptimizerEntry, names_of, was_regrouped
+from resilient.state.objects.optimizers import OptimizerEntry
 from resilient.state.objects.plain import Replicated
 from resilient.state.owners import object_of
+from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import (
-    NAMES,
-    PLACEMENT_KEY,
-    RANK,
     StateSnapshot,
     Tensors,
     local_of,
@@ -65,6 +66,7 @@ class ProtectedObjects:
     Attributes:
         parameters: each parameter once, under its first name. The parameters of modules come before
             those that only an optimizer has.
+        entries: of the parameters, and of the buffers as they were at `job.protect`.
         always: keys of buffers that change without increasing their version counter.
         aliases: for each further name of a tied parameter, its name in `parameters`.
         own_formats: the names of the optimizers that are read with `state_dict()`.
@@ -105,7 +107,7 @@ class ProtectedObjects:
         self._others: list[tuple[str, Any]] = []
         self._claimed: set[int] = set()
         self._hooked: list[Optimizer] = []
-        self._entries: dict[str, OptimizerEntry] = {}  # also of those with their own format
+        self._all_optimizers: dict[str, OptimizerEntry] = {}  # also those with their own format
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
@@ -117,11 +119,21 @@ class ProtectedObjects:
         self._parts, self._in_modules = self._read_parts(), _values_in(self._parameter_dicts)
         self._check_groups()
         self._name_trained()
+        self.entries: dict[str, Entry] = self._describe(before)
+
+    def _describe(self, before: ProtectedObjects | None) -> dict[str, Entry]:
+        entries = {key: entry_of(key, its, "parameters") for key, its in self.parameters.items()}
+        if before is not None:
+            return before.entries | entries
+        for key, its in self.read_buffers().items():
+            entry = entry_of(key, its, "buffers")
+            entries[key] = entry if entry.axes else structs.replace(entry, scope=Scope.ANY)
+        return entries
 
     def _name_trained(self) -> None:
         """Name the parameters of each optimizer."""
         for entry in self.optimizers:
-            entry.names = self.param_names(entry)
+            entry.set_names([self._names[id(param)] for param in entry.params])
 
     @property
     def hooked(self) -> list[Optimizer]:
@@ -130,12 +142,12 @@ class ProtectedObjects:
 
     @property
     def extra_states(self) -> list[str]:
-        """The key in a tree of each module with `get_extra_state()`."""
+        """The key in `Metadata.objects` of each module with `get_extra_state()`."""
         return [f"{name}.{path}._extra_state" for name, path, _ in self._extra]
 
     def is_outdated(self) -> bool:
         """Return whether an optimizer has other groups now, or a module has other parts."""
-        has_new_groups = any(entry.has_new_groups() for entry in self._entries.values())
+        has_new_groups = any(entry.has_new_groups() for entry in self._all_optimizers.values())
         return has_new_groups or self.has_new_parts()
 
     def has_new_parts(self) -> bool:
@@ -166,8 +178,7 @@ class ProtectedObjects:
         for path, param in sharded_parameters(module):
             key = f"{name}.{path}"
             if id(param) in self._claimed:
-                if self.is_sharded or name not in self.of_some:  # see `param_names`
-                    self.aliases[key] = self._names[id(param)]
+                self.aliases[key] = self._names[id(param)]
                 continue
             self._check(param, key)
             self._claimed.add(id(param))
@@ -250,9 +261,9 @@ class ProtectedObjects:
             type(optimizer).state_dict is not Optimizer.state_dict
             or type(optimizer).load_state_dict is not Optimizer.load_state_dict
         )
-        self._entries[name] = entry
+        self._all_optimizers[name] = entry
         if before is not None:
-            entry.first_groups = before._entries[name].first_groups
+            entry.first_groups = before._all_optimizers[name].first_groups
         # A new process has the parameters of the first groups, whatever the script does later.
         for index, param in enumerate(p for its in entry.first_groups for p in its["params"]):
             key = f"{name}.param.{index}"
@@ -269,7 +280,7 @@ class ProtectedObjects:
 
     def _check_groups(self) -> None:
         """Raise ConfigError if `fit_groups` could not give a new optimizer its current groups."""
-        for name, entry in self._entries.items():
+        for name, entry in self._all_optimizers.items():
             for param in entry.params:
                 if id(param) not in self._names:
                     raise ConfigError(
@@ -326,21 +337,21 @@ class ProtectedObjects:
                 "@resilient.train(parallel=resilient.Parallel(...))"
             )
 
-    def param_names(self, entry: OptimizerEntry) -> list[str]:
-        """Return the names of the optimizer's parameters, in the order of the optimizer.
-
-        A tied parameter gets the name that comes first in the alphabet. So the result does not
-        depend on the order of the modules.
-        """
-        least: dict[str, str] = {}
-        for alias, name in self.aliases.items():
-            least[name] = min(least.get(name, name), alias)
-        names = (self._names[id(param)] for param in entry.params)
-        return [least.get(name, name) for name in names]
-
     # ------------------------------------------------------------ reading
 
-    def read_metadata(self) -> tuple[dict[str, Node], Tensors]:
+    def read_tensors(self, *, with_optimizers: bool = True) -> StateSnapshot:
+        """Return the current state of the modules and of the plain optimizers, by reference."""
+        optimizers = self.optimizers if with_optimizers else []
+        metadata = Metadata(optimizers={its.name: its.read() for its in optimizers})
+        states = {key: tensor for its in optimizers for key, tensor in its.states.items()}
+        tensors = self.parameters, self.read_buffers(), states
+        return StateSnapshot(0, metadata, *tensors, entries=self.all_entries())
+
+    def all_entries(self) -> Mapping[str, Entry]:
+        """Return `entries`, and those of the optimizer state that was read last."""
+        return ChainMap(self.entries, *(its.entries for its in self.optimizers))
+
+    def read_objects(self) -> tuple[dict[str, Node], Tensors]:
         """Read the state of everything except modules and plain optimizers.
 
         Returns:
@@ -432,38 +443,36 @@ class ProtectedObjects:
                 raise ConfigError(
                     f"{key} is not in the state to be restored: build the same model at each entry"
                 )
-        self.check_names(snapshot.tree)
-        self.fit_groups(snapshot.tree)
+        self.check_names(snapshot.metadata)
+        self.fit_groups(snapshot.metadata)
         for entry in self.optimizers:
-            entry.check(snapshot.tree[entry.name])
+            entry.check(snapshot.metadata.optimizers[entry.name])
 
-    def fit_objects(self, part: StateSnapshot) -> list[str]:
-        """Give a part of a checkpoint the objects that the script protects now, as far as this
-        loses no weights and no optimizer. Return the changes in words."""
-        tree, (own, copies) = part.tree, self.read_metadata()
+    def fit_objects(self, part: Part) -> tuple[Part, list[str]]:
+        """Return a part of a checkpoint with the objects that the script protects now, as far as
+        this loses no weights and no optimizer. Also return the changes in words."""
+        first, (objects, copies) = self.read_tensors(), self.read_objects()
+        first.metadata, first.others = structs.replace(first.metadata, objects=objects), copies
+        saved, entries = part.metadata.names, part.manifest.entries
         # Another rank may get this part; see `with_first_values`.
-        new = self._of_all(own.keys() - tree.keys() - {*self.own_formats})
-        tree |= {name: own[name] for name in new}
-        part.others |= {k: its for k, its in copies.items() if k.partition(".")[0] in new}
-        for entry in () if self.is_sharded else self.optimizers:
-            if entry.name not in tree:
-                tree[entry.name] = entry.read()
-                part.states |= entry.states
-                new.add(entry.name)
-        with_state = {key.partition(".")[0] for key in part.states}
-        gone = self._of_all(tree.keys() - own.keys() - self.objects.keys() - with_state)
-        gone -= {RANK, NAMES, PLACEMENT_KEY}
-        for name in gone:
-            del tree[name]
-        for key in [key for key in part.others if key.partition(".")[0] in gone]:
-            del part.others[key]
-        modules = {name for name, its in self.objects.items() if isinstance(its, nn.Module)}
-        for key, param in () if self.is_sharded else self.parameters.items():
-            if (name := key.partition(".")[0]) in modules - tree[NAMES].keys() - self.of_some:
-                part.parameters[key] = param.detach()
-                new.add(name)
+        new = self._of_all(objects.keys() - saved - {*self.own_formats})
+        if not self.is_sharded and not part.manifest.placement.has_mesh:  # else it has only pieces
+            having = set(map(object_of, self.parameters)) - part.manifest.state_dicts.keys()
+            new |= self._of_all(filter(self._is_in_module, having))
+            new |= first.metadata.optimizers.keys() - saved
+        with_state = {object_of(key) for key, its in entries.items() if its.kind == "states"}
+        gone = self._of_all(saved - objects.keys() - self.objects.keys() - with_state)
+        # The parameters that only an optimizer has are weights, too.
+        first.parameters = {k: its for k, its in first.parameters.items() if self._is_in_module(k)}
+        first.buffers, weights = {}, part.snapshot().parameters
+        added = as_part(first, part.manifest).select(lambda key: _is_within(key, new))
+        part = part.select(lambda key: key in weights or not _is_within(key, gone))
         changes = [f"{name} is new" for name in sorted(new)]
-        return changes + [f"{name} is not protected any more" for name in sorted(gone)]
+        changes += [f"{name} is not protected any more" for name in sorted(gone)]
+        return part.together_with(added), changes
+
+    def _is_in_module(self, key: str) -> bool:
+        return isinstance(self.objects[object_of(key)], nn.Module)
 
     def _of_all(self, keys: Iterable[str]) -> set[str]:
         """Return the keys that belong to objects of all ranks."""
@@ -476,9 +485,9 @@ class ProtectedObjects:
         first = {k: its.detach() for k, its in self.parameters.items() if object_of(k) in lacking}
         return replace(snapshot, parameters=snapshot.parameters | first)
 
-    def check_names(self, tree: Mapping[str, Node]) -> None:
-        """Raise ConfigError if the tree of a snapshot belongs to other objects than these."""
-        names = self._of_all(tree.keys() - {RANK})
+    def check_names(self, metadata: Metadata) -> None:
+        """Raise ConfigError if a state belongs to other objects than these."""
+        names = self._of_all(metadata.names)
         mine = {name for name, _ in self._others} | {entry.name for entry in self.optimizers}
         mine = self._of_all([*mine, *self.extra_states, *self.of_rank])
         if names != mine:
@@ -487,26 +496,33 @@ class ProtectedObjects:
                 f"the state to be restored holds {', '.join(sorted(names)) or 'nothing'}: protect "
                 "the same objects at each entry"
             )
+        if changed := self._of_all(
+            metadata.optimizers.keys() ^ {its.name for its in self.optimizers}
+        ):
+            raise ConfigError(
+                f"{min(changed)} is another kind of object than in the state to be restored: "
+                "protect the same objects at each entry"
+            )
 
-    def fit_groups(self, tree: Mapping[str, Node]) -> None:
+    def fit_groups(self, metadata: Metadata) -> None:
         """Give the optimizers the groups and parameters that were added after `protect`."""
         params = self.parameters | {a: self.parameters[name] for a, name in self.aliases.items()}
         for entry in self.optimizers:
-            groups = entry.optimizer.param_groups
+            groups, old = entry.optimizer.param_groups, metadata.optimizers[entry.name]
             entry.drop_added()
             # An inner optimizer learns only of a whole group, and only through the outer one.
             is_plain = entry.keeper is entry.optimizer
-            for index, names in enumerate(names_of(tree[entry.name])):
+            for index, names in enumerate(its.parameters for its in old.groups):
                 if not params.keys() >= set(names):  # `OptimizerEntry.check` refuses the state
                     break
                 saved = [params[name] for name in names]
                 if index >= len(groups):
                     add = groups.append if is_plain else entry.optimizer.add_param_group
                     add({"params": saved})
-                elif is_plain and was_regrouped(tree[entry.name]):
+                elif is_plain and old.was_regrouped:
                     groups[index]["params"][:] = saved
-            if is_plain and was_regrouped(tree[entry.name]):
-                del groups[len(names_of(tree[entry.name])) :]
+            if is_plain and old.was_regrouped:
+                del groups[len(old.groups) :]
             entry.look_again()
         self._name_trained()
 
@@ -534,31 +550,26 @@ class ProtectedObjects:
             )
         return param
 
-    def memory_for(
-        self, section: str, key: str, dtype: torch.dtype, shape: Any, kind: str
-    ) -> Tensor:
+    def memory_for(self, key: str, entry: Entry) -> Tensor:
         """Return the tensor into which a received tensor is written.
 
         Parameters and buffers are written in place. Optimizer state gets new memory, which
         `restore` passes to the optimizer.
         """
-        if section == "parameters" and object_of(key) in self.objects:  # else see `of_some`
+        dtype, shape = dtype_of(entry.dtype), entry.local_shape
+        if entry.kind == "parameters" and object_of(key) in self.objects:  # else see `of_some`
             return allocate(self.check_parameter(key, dtype, shape)).detach()
-        if section == "buffers":
+        if entry.kind == "buffers":
             mine = local_tensor(self.read_buffers().get(key))
-            if mine is not None and mine.shape == tuple(shape) and mine.dtype == dtype:
+            if mine is not None and mine.shape == shape and mine.dtype == dtype:
                 return local_of(mine)
-        if section == "states":
-            for entry in self.optimizers:
-                if key.startswith(f"{entry.name}.state."):
-                    return entry.place(key, None, dtype, shape, kind)
-        return torch.empty(shape, dtype=dtype)
+        for optimizer in self.optimizers if entry.kind == "states" else ():
+            if key.startswith(f"{optimizer.name}.state."):
+                return optimizer.place(key, entry)
+        return entry.empty()
 
-    def restore(self, snapshot: StateSnapshot, shapes: Mapping[str, Any] | None = None) -> None:
+    def restore(self, snapshot: StateSnapshot) -> None:
         """Load the snapshot into the objects. Tensors that are already in place are not copied.
-
-        Args:
-            shapes: see `Placement.shapes`, if the snapshot has local tensors.
 
         Raises:
             ConfigError: the snapshot belongs to other objects. Nothing was written.
@@ -571,12 +582,10 @@ class ProtectedObjects:
             for key, slot in slots.items():
                 _write_buffer(slot, snapshot.buffers[key])
         for name, path, owner in self._extra:
-            if (label := f"{name}.{path}._extra_state") in snapshot.tree:  # see `of_some`
+            if (label := f"{name}.{path}._extra_state") in snapshot.metadata.objects:
                 owner.set_extra_state(self._unpack(snapshot, label))
         for entry in self.optimizers:
-            node = snapshot.tree[entry.name]
-            entry.write_groups(node)
-            entry.write_state(node, snapshot.states, shapes or {})
+            entry.restore(snapshot)
         self.restore_others(snapshot)
 
     def restore_others(self, snapshot: StateSnapshot) -> None:
@@ -587,12 +596,12 @@ class ProtectedObjects:
                 state = {k: v.item() if isinstance(v, Tensor) else v for k, v in state.items()}
             value.load_state_dict(state)
         for entry in self.optimizers:
-            entry.write_groups(snapshot.tree[entry.name])
+            entry.write_groups(snapshot.metadata.optimizers[entry.name])
 
     def _unpack(self, snapshot: StateSnapshot, name: str) -> Any:
         # The object may keep a tensor and write to it, so it gets a copy.
-        others = snapshot.others
-        return unpack(snapshot.tree[name], lambda key, kind: on_device(others[key].clone(), kind))
+        others, node = snapshot.others, snapshot.metadata.objects[name]
+        return unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
 
     def _slots_for(self, saved: Tensors) -> dict[str, _Buffer]:
         slots = {buffer.key: buffer for buffer in self._buffers}
@@ -626,6 +635,11 @@ class ProtectedObjects:
             owner.register_buffer(attribute, None)
             return _Buffer(key, owner, attribute)
         return None
+
+
+def _is_within(key: str, names: Iterable[str]) -> bool:
+    """Return whether a key is one of these names, or a path that begins with one."""
+    return any(f"{key}.".startswith(f"{name}.") for name in names)
 
 
 def _values_in(dicts: Iterable[Any]) -> list[Any]:

@@ -1,8 +1,10 @@
-"""Names the files of a checkpoint, and compares them with its manifest.
+"""Names the files of a checkpoint, and compares them with its index.
 
-A checkpoint is a directory `step-*`. Its `manifest.json` has the size and the checksum of every
-other file. A checkpoint whose files differ from its manifest is damaged, and is not used. An
+A checkpoint is a directory `step-*`. Its `index.json` has the size and the checksum of every
+other file. A checkpoint whose files differ from its index is damaged, and is not used. An
 error of the storage is not damage, because the files may be intact.
+
+part_files.py describes the files of a shard.
 
 This module does not import torch, so that `resilient checkpoints` starts fast. Anybody may have
 written a checkpoint. So this module opens only regular files, and none outside the checkpoint.
@@ -16,7 +18,7 @@ import os
 import re
 import stat
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,19 +29,17 @@ import msgspec
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.protocol.wire import checkpoint_name
 
-MANIFEST = "manifest.json"
-INDEX = "tensors.json"
-DATA = "__0_0.distcp"
-"""The file with all tensors. The name is that of `torch.distributed.checkpoint` (DCP)."""
+INDEX = "index.json"
+METADATA = "metadata"
+"""The directory with the values that are not tensors. Other tools need not open its files."""
 
-FORMAT_VERSION = 4
+FORMAT_VERSION = 5
 STEP_DIR = re.compile(r"step-(\d{8,})")
 UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30
-"""The largest file that is read in one piece. An index has about 100 bytes for each tensor."""
+"""The largest file that is read in one piece, although its size is not known beforehand."""
 
 _STEP_OR_PENDING_DIR = re.compile(r"(\.pending-)?step-(\d{8,})(?(1)[-+].*)")
-_SHARD_FILE = re.compile(r"shard-\d{5}/([^/]+)")
 _DAMAGE = (
     errno.ENOENT,
     errno.ENOTDIR,
@@ -52,16 +52,15 @@ _DAMAGE = (
 """The errors that say something about a file, and not about the storage."""
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-"""An integer that fits into the shape of a tensor and into the page of a worker."""
+"""An integer that fits into the page of a worker."""
 
 
-class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The content of `manifest.json`.
+class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The content of `index.json`.
 
     Attributes:
         files: size and CRC-32 of each file, by its path in the checkpoint.
         num_sections: the number of sections after the step that the checkpoint includes.
-        metadata_checksum: the CRC-32 of the metadata in shard 0, which each rank reads by itself.
     """
 
     version: Number
@@ -70,7 +69,6 @@ class Manifest(msgspec.Struct, frozen=True, omit_defaults=True):
     files: dict[str, tuple[Number, Number]]
     num_shards: Number = 1
     num_sections: Number = 0
-    metadata_checksum: Number | None = None
 
 
 class DiskRequest(NamedTuple):
@@ -82,7 +80,7 @@ class DiskRequest(NamedTuple):
         attempt: the generation. The publisher only takes shards with the same value, because a
             repeated step can differ.
         keep, keep_every: see `checkpoint_writer.prune`.
-        num_sections: see `Manifest`. All shards and all ranks must have the same value.
+        num_sections: see `FileIndex`. All shards and all ranks must have the same value.
     """
 
     directory: str
@@ -101,7 +99,7 @@ class CheckpointSummary:
 
     Attributes:
         written_unix_s: the time at which the last file was added.
-        num_bytes, num_ranks: None if the manifest cannot be read.
+        num_bytes, num_ranks: None if the index cannot be read.
         problem: why a job cannot continue from the checkpoint. "": it can.
     """
 
@@ -118,14 +116,21 @@ def step_dir(directory: str | os.PathLike[str], step: int) -> Path:
     return Path(directory) / checkpoint_name(step)
 
 
-def shard_dir(path: Path, shard: int, num_shards: int) -> Path:
-    """Return the directory of a shard. A single shard is in the directory of the checkpoint."""
-    return path / f"shard-{shard:05d}" if num_shards > 1 else path
+def manifest_name(shard: int) -> str:
+    return f"shard-{shard:05d}.json"
+
+
+def tensors_name(shard: int, suffix: str = "") -> str:
+    return f"shard-{shard:05d}{suffix}.safetensors"
+
+
+def metadata_name(shard: int) -> str:
+    return f"{METADATA}/{tensors_name(shard)}"
 
 
 def record_name(rank: int) -> str:
     """Return the name of the file with the small state of this rank."""
-    return f"rank-{rank:05d}.bin"
+    return f"{METADATA}/rank-{rank:05d}.safetensors"
 
 
 def names_in(directory: str | os.PathLike[str], pattern: re.Pattern[str]) -> list[re.Match[str]]:
@@ -175,9 +180,9 @@ def summaries(
         problem = UNFINISHED if match[1] else ""
         try:
             if not problem:
-                manifest = read_json(path, MANIFEST, Manifest)
-                num_bytes = sum(size for size, _ in manifest.files.values())
-                num_ranks = manifest.world_size
+                index = read_json(path, INDEX, FileIndex)
+                num_bytes = sum(size for size, _ in index.files.values())
+                num_ranks = index.world_size
                 check(path)
         except CheckpointError as error:
             problem = str(error)
@@ -190,56 +195,56 @@ def summaries(
         )
 
 
-def read_manifest(path: Path) -> Manifest:
-    """Return the manifest of a checkpoint. No other file is touched.
+def read_index(path: Path) -> FileIndex:
+    """Return the index of a checkpoint. No other file is touched.
 
     Raises:
         CheckpointCorrupt: it is damaged, or does not describe a complete checkpoint.
         CheckpointUnreadable: the storage has failed.
     """
-    manifest: Manifest = read_json(path, MANIFEST, Manifest)
-    files = manifest.files
-    if manifest.version != FORMAT_VERSION:
+    index: FileIndex = read_json(path, INDEX, FileIndex)
+    files = index.files
+    if index.version != FORMAT_VERSION:
         raise CheckpointCorrupt(
-            f"it has format version {manifest.version}, but this release reads {FORMAT_VERSION}"
+            f"it has format version {index.version}, but this release reads {FORMAT_VERSION}"
         )
-    if path != step_dir(path.parent, manifest.step):
-        raise CheckpointCorrupt(f"{MANIFEST} is that of step {manifest.step}")
-    for name in files:
-        inside = _SHARD_FILE.fullmatch(name)
-        if os.path.basename(name) != name and not (inside and inside[1] not in (".", "..")):
-            raise CheckpointCorrupt(f"{MANIFEST} names a file outside the checkpoint: {name!r}")
-    if not 1 <= manifest.num_shards <= len(files):
-        raise CheckpointCorrupt(f"{MANIFEST} has an impossible number of shards")
-    for shard in range(manifest.num_shards):
-        for name in (INDEX, DATA):
-            if (name := name_in_shard(name, shard, manifest.num_shards)) not in files:
+    if path != step_dir(path.parent, index.step):
+        raise CheckpointCorrupt(f"{INDEX} is that of step {index.step}")
+    check_names(files)
+    if not 1 <= index.num_shards <= len(files):
+        raise CheckpointCorrupt(f"{INDEX} has an impossible number of shards")
+    for shard in range(index.num_shards):
+        for name in (manifest_name(shard), tensors_name(shard), metadata_name(shard)):
+            if name not in files:
                 raise CheckpointCorrupt(f"{name} is missing")
-    return manifest
+    return index
 
 
-def name_in_shard(name: str, shard: int, num_shards: int) -> str:
-    """Return the path of a file of a shard, as the manifest has it."""
-    return str(shard_dir(Path(), shard, num_shards) / name)
+def check_names(names: Iterable[str]) -> None:
+    """Raise CheckpointCorrupt if the name of a file leads out of its checkpoint."""
+    for name in names:
+        if os.path.dirname(name) not in ("", METADATA) or os.path.basename(name) in (".", ".."):
+            raise CheckpointCorrupt(f"it names a file outside the checkpoint: {name!r}")
 
 
-def compare(manifest: Manifest, name: str, size: int, checksum: int | None = None) -> None:
-    """Raise CheckpointCorrupt if a file has another size or CRC-32 than the manifest says."""
-    wanted = manifest.files[name]
+def compare(index: FileIndex, name: str, size: int, checksum: int | None = None) -> None:
+    """Raise CheckpointCorrupt if a file has another size or CRC-32 than the index says."""
+    wanted = index.files[name]
     if size != wanted[0] or checksum not in (None, wanted[1]):
         raise CheckpointCorrupt(f"{name} {'is cut short' if size < wanted[0] else 'is damaged'}")
 
 
-def read_checked(path: Path, manifest: Manifest, name: str) -> bytes:
-    """Return the content of a small file of a checkpoint. Raises the same as `check_files`."""
-    with reading(name):
-        data = read_regular(path / name)
-    compare(manifest, name, len(data), zlib.crc32(data))
+def read_checked(path: Path, index: FileIndex, name: str) -> bytes:
+    """Return the content of a file of a checkpoint. Raises the same as `check_files`."""
+    with reading(name), open_regular(path / name) as file:
+        compare(index, name, os.fstat(file.fileno()).st_size)
+        data = file.read()
+    compare(index, name, len(data), zlib.crc32(data))
     return data
 
 
-def check_files(path: Path, *, thorough: bool = False) -> Manifest:
-    """Compare all files of a checkpoint with its manifest, and return the manifest.
+def check_files(path: Path, *, thorough: bool = False) -> FileIndex:
+    """Compare all files of a checkpoint with its index, and return the index.
 
     Args:
         thorough: compare the checksums, and not only the sizes.
@@ -248,12 +253,12 @@ def check_files(path: Path, *, thorough: bool = False) -> Manifest:
         CheckpointCorrupt: the checkpoint is damaged or incomplete. The message says how.
         CheckpointUnreadable: the storage has failed.
     """
-    manifest = read_manifest(path)
-    for name, (size, _) in sorted(manifest.files.items()):
+    index = read_index(path)
+    for name, (size, _) in sorted(index.files.items()):
         with reading(name):
             found = measure(path / name, size) if thorough else (os.stat(path / name).st_size, None)
-        compare(manifest, name, *found)
-    return manifest
+        compare(index, name, *found)
+    return index
 
 
 def open_regular(path: Path) -> io.BufferedReader:

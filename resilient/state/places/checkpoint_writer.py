@@ -14,10 +14,6 @@ checkpoint. So no other process ever writes to the directory of a checkpoint.
 
 Sections can change a step after its commit. So the name of each hidden file has the *version* of
 its state: the step, and the number of sections. A checkpoint consists of files of one version.
-
-`torch.distributed.checkpoint` (DCP) writes the tensors, so that other tools can read them. Each
-shard is saved by itself, as if its slices were whole tensors. So DCP cannot read a sharded
-checkpoint as a whole. DCP also writes the pickle `.metadata`, which `resilient` never unpickles.
 """
 
 from __future__ import annotations
@@ -31,49 +27,35 @@ import re
 import secrets
 import shutil
 import time
-import warnings
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
-import torch
-import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint import metadata
-from torch.distributed.checkpoint.api import CheckpointException
-from torch.distributed.checkpoint.storage import WriteResult
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
-from resilient.state.encoding import dtype_name, encode
+from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import (
-    DATA,
     FORMAT_VERSION,
     INDEX,
-    MANIFEST,
+    METADATA,
     DiskRequest,
-    Manifest,
-    measure,
-    name_in_shard,
+    FileIndex,
+    check_names,
     names_in,
+    read_index,
     read_json,
-    read_manifest,
     read_regular,
     record_name,
-    shard_dir,
     step_dir,
     steps_in,
 )
 from resilient.state.places.checkpoint_reader import (
-    METADATA_KEY,
     complete_versions,
     is_superseded,
     problem_of,
 )
-from resilient.state.snapshot import SECTIONS, StateSnapshot, Tensors
-from resilient.torch_private.tensors import offset_in_file
-
-# DCP warns because only one rank takes part in writing, which is intended.
-warnings.filterwarnings("ignore", message="torch.distributed is disabled, unavailable")
+from resilient.state.places.part_files import Piece, chunks_of, files_of, wrap
 
 RANKS_TIMEOUT_S = 30.0
 """How long the publisher waits for the files of the other ranks."""
@@ -145,15 +127,13 @@ def forget_records(directory: str | os.PathLike[str], rank: int, after_step: int
             (Path(directory) / match[0]).unlink(missing_ok=True)
 
 
-def leave_shard(request: DiskRequest, snapshot: StateSnapshot) -> None:
-    """Write the snapshot of a shard to a hidden directory for the publisher."""
-    target = _left_shard(request, snapshot.step, request.shard)
+def leave_shard(request: DiskRequest, part: Part) -> None:
+    """Write the files of a shard to a hidden directory for the publisher."""
+    target = _left_shard(request, part.manifest.step, request.shard)
     unfinished = target.with_name(f"{target.name}-{secrets.token_hex(4)}")
     unfinished.mkdir(parents=True)
     try:
-        _write_snapshot(unfinished, snapshot)
-        (unfinished / _MEASURES).write_bytes(msgspec.json.encode(_measures(unfinished)))
-        _sync(unfinished)
+        (unfinished / _MEASURES).write_bytes(msgspec.json.encode(_write_part(unfinished, part)))
         shutil.rmtree(target, ignore_errors=True)
         os.rename(unfinished, target)
     finally:
@@ -205,7 +185,7 @@ def _wait_shard(left: Path, target: Path, is_stale: Callable[[], bool]) -> bool:
 
     def num_bytes() -> int | None:
         try:
-            return sum(path.stat().st_size for path in left.parent.glob(f"{any_shard}-*/*"))
+            return sum(path.stat().st_size for path in left.parent.glob(f"{any_shard}-*/**/*"))
         except OSError:  # the directory has just been renamed
             return None
 
@@ -239,19 +219,9 @@ def _never() -> bool:
 # ---------------------------------------------------------------- one checkpoint
 
 
-class _Writer(dcp.FileSystemWriter):
-    def storage_meta(self) -> metadata.StorageMeta:
-        # The method of DCP stores the path of the hidden directory, as an object of pathlib.
-        return metadata.StorageMeta(save_id=self.save_id)
-
-    def finish(self, metadata: metadata.Metadata, results: list[list[WriteResult]]) -> None:
-        super().finish(metadata, results)
-        self.results = list(itertools.chain(*results))
-
-
 def save(
     request: DiskRequest,
-    snapshot: StateSnapshot,
+    part: Part,
     is_stale: Callable[[], bool] = _never,
     *,
     is_last: bool = False,
@@ -259,8 +229,8 @@ def save(
     """Write the checkpoint of a step, and publish it when the files of all ranks are there.
 
     Args:
-        snapshot: the snapshot, on the CPU. Nothing may change it during the call. If there are
-            several shards, it is that of shard 0. The other shards must come from `leave_shard`.
+        part: that of shard 0. Nothing may change it during the call. The other shards must come
+            from `leave_shard`.
         is_stale: returns True after the end of the generation, when waiting is of little use.
         is_last: the job ends with this step. It is published even if the small state of some ranks
             is missing.
@@ -270,26 +240,16 @@ def save(
         CheckpointError, OSError: the files cannot be written.
     """
     directory, world_size, num_shards = request.directory, request.world_size, request.num_shards
-    step, num_sections = snapshot.step, request.num_sections
+    step, num_sections = part.manifest.step, request.num_sections
     pending = Path(f"{_hidden(directory, 'pending', step, num_sections)}-{secrets.token_hex(4)}")
     pending.mkdir(parents=True)
     try:
-        own = shard_dir(pending, 0, num_shards)
-        own.mkdir(exist_ok=True)
-        metadata_checksum = _write_snapshot(own, snapshot)
-        by_shard = [_measures(own)]
+        files = _write_part(pending, part)
         for shard in range(1, num_shards):
-            left = _left_shard(request, step, shard)
-            target = shard_dir(pending, shard, num_shards)
-            if not _wait_shard(left, target, is_stale):
+            inner = pending / str(shard)
+            if not _wait_shard(_left_shard(request, step, shard), inner, is_stale):
                 raise CheckpointMissing(f"shard {shard} of {num_shards} is missing", step=step)
-            by_shard.append(read_json(target, _MEASURES, dict[str, tuple[int, int]]))
-            (target / _MEASURES).unlink()
-        files = {
-            name_in_shard(name, shard, num_shards): its
-            for shard, measures in enumerate(by_shard)
-            for name, its in measures.items()
-        }
+            files |= _move_up(inner)
         timeout_s = STALE_TIMEOUT_S if is_last else RANKS_TIMEOUT_S
         records = _wait_ranks(request, step, timeout_s, is_stale)
         missing = sorted(set(range(world_size)) - records.keys())
@@ -299,64 +259,30 @@ def save(
                 f"a rank has failed or is slow, and has not written {names}", step=step
             )
         for rank, record in sorted(records.items()):
-            _write_durably(pending / record_name(rank), record)
-            files[record_name(rank)] = len(record), zlib.crc32(record)
-        manifest = Manifest(
-            FORMAT_VERSION, step, world_size, files, num_shards, num_sections, metadata_checksum
-        )
-        _write_durably(pending / MANIFEST, msgspec.json.format(msgspec.json.encode(manifest)))
-        for shard in range(num_shards):
-            _sync(shard_dir(pending, shard, num_shards))
+            files[record_name(rank)] = _write_durably(pending / record_name(rank), wrap(record))
+        index = FileIndex(FORMAT_VERSION, step, world_size, files, num_shards, num_sections)
+        _write_durably(pending / INDEX, [msgspec.json.format(msgspec.json.encode(index))])
+        _sync(pending / METADATA)
         _sync(pending)
         _publish(pending, step_dir(directory, step), num_sections)
     finally:
         shutil.rmtree(pending, ignore_errors=True)  # it still exists if it was not published
 
 
-def _measures(path: Path) -> dict[str, tuple[int, int]]:
-    """Return the size and the CRC-32 of each file in a directory."""
-    return {file.name: measure(file) for file in sorted(path.iterdir())}
+def _write_part(hidden: Path, part: Part) -> dict[str, tuple[int, int]]:
+    """Write the files of a shard, and return the size and the CRC-32 of each."""
+    (hidden / METADATA).mkdir()
+    return {name: _write_durably(hidden / name, its) for name, its in files_of(part).items()}
 
 
-def _write_snapshot(pending: Path, snapshot: StateSnapshot) -> int:
-    """Write the files of a shard, and return the CRC-32 of its metadata."""
-    tensors: Tensors = {}
-    sections: dict[str, str] = {}
-    for section in SECTIONS:
-        for key, tensor in snapshot.section(section).items():
-            tensors[key] = tensor.resolve_conj().resolve_neg().contiguous()
-            sections[key] = section
-    metadata = bytearray(encode([snapshot.step, snapshot.tree, sections]))
-    tensors[METADATA_KEY] = torch.frombuffer(metadata, dtype=torch.uint8)
-    writer = _Writer(pending, sync_files=True)
-    try:
-        dcp.save(tensors, storage_writer=writer, no_dist=True)
-    except CheckpointException as error:  # a BaseException, which no caller would catch
-        causes = [cause for cause, _ in error.failures.values()]
-        problem = _first_cause(causes[0]) if causes else error
-        raise CheckpointError(str(problem), step=snapshot.step) from None
-    _write_index(pending, tensors, writer.results)
-    return zlib.crc32(metadata)
-
-
-def _first_cause(error: BaseException) -> BaseException:
-    """Return the error of the system, which `torch.save` hides behind an error of its own."""
-    return next((its for its in (error, error.__context__) if isinstance(its, OSError)), error)
-
-
-def _write_index(pending: Path, tensors: Tensors, results: list[WriteResult]) -> None:
-    """Write the index with the offset of each tensor.
-
-    DCP stores each tensor as an archive of `torch.save`, and only knows the offset of the archive.
-    """
-    index = {}  # with the fields of `checkpoint_reader.Place`
-    reader = dcp.FileSystemReader(pending)
-    with open(pending / DATA, "rb") as file:
-        for result in results:
-            key, archive = result.index.fqn, result.storage_data
-            dtype = dtype_name(tensors[key].dtype)
-            index[key] = (dtype, tuple(tensors[key].shape), offset_in_file(reader, file, archive))
-    _write_durably(pending / INDEX, msgspec.json.encode(index))
+def _move_up(inner: Path) -> dict[str, tuple[int, int]]:
+    """Move the files from `leave_shard` to the directory above, and return their measures."""
+    measures: dict[str, tuple[int, int]] = read_json(inner, _MEASURES, dict[str, tuple[int, int]])
+    check_names(measures)
+    for name in measures:
+        os.rename(inner / name, inner.parent / name)
+    shutil.rmtree(inner)
+    return measures
 
 
 def _publish(pending: Path, final: Path, num_sections: int) -> None:
@@ -382,16 +308,21 @@ def _publish(pending: Path, final: Path, num_sections: int) -> None:
 
 def _num_sections_of(path: Path) -> int:
     try:
-        return read_manifest(path).num_sections
+        return read_index(path).num_sections
     except CheckpointCorrupt:
         return -1
 
 
-def _write_durably(path: Path, data: bytes) -> None:
-    with open(path, "wb") as file:
-        file.write(data)
+def _write_durably(path: Path, pieces: Sequence[Piece]) -> tuple[int, int]:
+    """Write a new file, and return its size and its CRC-32."""
+    checksum = 0
+    with open(path, "xb") as file:
+        for chunk in chunks_of(pieces):
+            checksum = zlib.crc32(chunk, checksum)
+            file.write(chunk)
         file.flush()
         os.fsync(file.fileno())
+        return file.tell(), checksum
 
 
 def _sync(path: Path) -> None:
@@ -486,7 +417,7 @@ def _clear(directory: str | os.PathLike[str], last: tuple[float, float]) -> None
 
 def write(
     request: DiskRequest,
-    snapshot: StateSnapshot,
+    part: Part,
     published: Callable[[int], None],
     is_stale: Callable[[], bool] = _never,
     *,
@@ -506,33 +437,33 @@ def write(
     try:
         if request.shard > 0:
             if is_last:
-                _remove_older_attempts(request, snapshot.step)
-            leave_shard(request, snapshot)
+                _remove_older_attempts(request, part.manifest.step)
+            leave_shard(request, part)
             return
-        save(request, snapshot, is_stale, is_last=is_last)
+        save(request, part, is_stale, is_last=is_last)
     except (OSError, CheckpointError):
-        if not is_superseded(directory, snapshot.step, request.num_sections):
+        if not is_superseded(directory, part.manifest.step, request.num_sections):
             raise
         return
-    published(snapshot.step)
+    published(part.manifest.step)
     with contextlib.suppress(OSError, CheckpointError):  # the checkpoint is there in any case
         prune(directory, request.keep, request.keep_every)
 
 
 def try_write(
     request: DiskRequest,
-    snapshot: StateSnapshot,
+    part: Part,
     published: Callable[[int], None],
     is_stale: Callable[[], bool] = _never,
 ) -> str:
     """Call `write`, but return an error message instead of raising. Return "" on success."""
     try:
-        write(request, snapshot, published, is_stale)
+        write(request, part, published, is_stale)
     except Exception as error:
         if request.shard == 0 and not is_stale():
             # Otherwise the files of the ranks would accumulate on a full disk. A rank can be one
             # step behind, and may still be asked to write that step.
             with contextlib.suppress(OSError):
-                _clear(request.directory, (snapshot.step - 2, math.inf))
-        return f"checkpoint of step {snapshot.step} was not written: {error}"
+                _clear(request.directory, (part.manifest.step - 2, math.inf))
+        return f"checkpoint of step {part.manifest.step} was not written: {error}"
     return ""

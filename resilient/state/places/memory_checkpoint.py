@@ -25,7 +25,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -41,10 +41,12 @@ from resilient.protocol.node_memory import (
     NodeMemory,
     slots_of,
 )
-from resilient.state.encoding import decode, dtype_name, dtype_of, encode
+from resilient.state.encoding import decode, encode
+from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.copy_interval import Pace, interval
-from resilient.state.snapshot import StateSnapshot, Tensors, ToHost, local_of, versions_of
+from resilient.state.places.part_files import PartImage, Piece, read_image, view_of
+from resilient.state.snapshot import ToHost, versions_of
 from resilient.state.threads import start_thread
 
 AUTOMATIC = -1
@@ -62,61 +64,31 @@ MAX_SHARE_OF_MEMORY = 0.5
 MAX_SHARE_FOR_DISK = 0.9
 """The largest part of the free memory that the single slot for checkpoints on disk may use."""
 
-_LENGTH_BYTES = 8  # at the end of a checkpoint: the size of its metadata
 _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
 _NOT_READY, _READY, _IMPOSSIBLE = range(3)
 _SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the minimum over all ranks decides
-_ALIGNMENT = 16
-
-
-Spec = tuple[str, str, tuple[int, ...], int]
-"""The name, dtype and shape of a tensor, and the position of its first byte in a slot."""
-
-
-def lay_out(tensors: Mapping[str, Tensor]) -> tuple[list[Spec], int]:
-    """Return the positions of these tensors in a flat buffer, and its size in bytes."""
-    specs, end = [], 0
-    for name, t in tensors.items():
-        specs.append((name, dtype_name(t.dtype), tuple(t.shape), end))
-        end += -(-t.nbytes // _ALIGNMENT) * _ALIGNMENT
-    return specs, end
-
-
-def views_of(data: mmap.mmap, specs: Iterable[Spec]) -> Tensors:
-    """Return views of the tensors in a flat buffer, by name."""
-    tensors: Tensors = {}
-    for name, type_name, shape, start in specs:
-        # Each tensor gets a storage of its own, because DCP would clone a view of a larger one.
-        dtype, count = dtype_of(type_name), math.prod(shape)
-        flat = torch.frombuffer(data, dtype=dtype, count=count, offset=start) if count else ()
-        tensors[name] = torch.as_tensor(flat, dtype=dtype, device="cpu").view(shape)
-    return tensors
 
 
 class SlotContent(NamedTuple):
-    """The content of a slot.
+    """The content of a slot, which is the image of a part; see part_files.py.
 
     Attributes:
-        snapshot: the state, as it is written to disk. Its tensors are in the slot.
-        request: how to write the snapshot to disk. None: it stays in memory.
+        part: the state, as it is written to disk. Its tensors are in the slot.
+        request: how to write the part to disk. None: it stays in memory.
         began_ns: the value of `time.monotonic_ns()` when the copy began.
     """
 
-    snapshot: StateSnapshot
+    part: Part
     request: DiskRequest | None
     began_ns: int
 
 
 def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     """Return the content of a slot without copying it. It is valid until the slot is written."""
-    data = memory.read(slot, num_bytes)
-    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
-    encoded = data[-_LENGTH_BYTES - length : -_LENGTH_BYTES]
-    step, tree, specs, request, began_ns = decode(encoded)
-    snapshot = StateSnapshot.unflatten(step, tree, views_of(data, specs))
-    return SlotContent(snapshot, DiskRequest(*request) if request else None, began_ns)
+    part, attachment = read_image(memoryview(memory.read(slot, num_bytes)))
+    return SlotContent(part, *decode(attachment, tuple[DiskRequest | None, int]))
 
 
 class Readiness(NamedTuple):
@@ -547,14 +519,12 @@ class MemoryCheckpoints:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
         return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
 
-    def begin(
-        self, label: StateCopy, snapshot: StateSnapshot, request: DiskRequest | None = None
-    ) -> bool:
+    def begin(self, label: StateCopy, part: Part, request: DiskRequest | None = None) -> bool:
         """Start to copy a state into the memory of the node.
 
         Args:
             label: says to which generation and shard the state belongs.
-            snapshot: the state. Its tensors must not change before `wait_for_copies`.
+            part: the state. Its tensors must not change before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
 
         Returns:
@@ -563,12 +533,8 @@ class MemoryCheckpoints:
         self._wait_reserved()
         slots = self._role.own if request is None else self._role.disk
         self._wait_copied(slots)
-        step = snapshot.step
-        sources = {name: local_of(tensor) for name, tensor in snapshot.flatten().items()}
-        specs, end = lay_out(sources)
-        encoded = encode([step, snapshot.tree, specs, request, time.monotonic_ns()])
-        tail = encoded + len(encoded).to_bytes(_LENGTH_BYTES, "little")
-        num_bytes = end + len(tail)
+        image = PartImage(part, encode([request, time.monotonic_ns()]))
+        step, num_bytes = part.manifest.step, image.num_bytes
         if request is not None and not self._fitting(slots, num_bytes):
             self._reserve_for_disk(num_bytes)
         if not self._fitting(slots, num_bytes):
@@ -591,10 +557,13 @@ class MemoryCheckpoints:
         number = time.monotonic_ns()
         checkpoint = MemoryCheckpoint(number, step, label.generation, num_bytes, *shard, slot)
         mapped = self._slots[slot]
+        # The copy outlives this call, and must not keep the tensors alive.
+        texts = [(start, its) for start, its in image.pieces if isinstance(its, bytes)]
 
         def done(problem: str) -> None:
             if not problem:
-                mapped.data[end:num_bytes] = tail
+                for start, text in texts:
+                    mapped.data[start : start + len(text)] = text
                 if request is not None:
                     self._memory.submit(checkpoint)
                 elif self._role.sends:
@@ -603,7 +572,7 @@ class MemoryCheckpoints:
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        self._copies[slots] = _Copy(mapped.views(specs), sources, done)
+        self._copies[slots] = _Copy(mapped.pairs(image.pieces), done)
         if self.must_wait:
             self.wait_for_copies()
         return True
@@ -693,8 +662,8 @@ class _MappedSlot:
         self.data = data
         self.flat = flat = torch.frombuffer(data, dtype=torch.uint8)
         self._is_pinned = torch.cuda.is_initialized()
-        self._specs: list[Spec] = []
-        self._views: Tensors = {}
+        self._forms: list[tuple[int, torch.dtype, torch.Size]] = []
+        self._views: list[Tensor] = []
         if self._is_pinned:
             runtime, portable = torch.cuda.cudart(), 1
             error = runtime.cudaHostRegister(flat.data_ptr(), flat.numel(), portable)
@@ -702,11 +671,15 @@ class _MappedSlot:
         else:
             flat[::4096].max()  # so that the first copy does not wait for the page table
 
-    def views(self, specs: list[Spec]) -> Tensors:
-        """Return views of the slot. They are cached, because creating them delays the training."""
-        if specs != self._specs:
-            self._specs, self._views = specs, views_of(self.data, specs)
-        return self._views
+    def pairs(self, pieces: Iterable[tuple[int, Piece]]) -> list[tuple[Tensor, Tensor]]:
+        """Return (place, tensor) for the tensors among these pieces of an image.
+
+        The places are cached, because creating them delays the training.
+        """
+        tensors = [(start, its) for start, its in pieces if isinstance(its, Tensor)]
+        if (forms := [(start, its.dtype, its.shape) for start, its in tensors]) != self._forms:
+            self._forms, self._views = forms, [view_of(self.data, *its) for its in forms]
+        return [(view, its) for view, (_, its) in zip(self._views, tensors, strict=True)]
 
     def close(self) -> None:
         """Unregister the pinned memory, because the next mapping may get the same addresses."""
@@ -725,20 +698,20 @@ class _Copy:
         is_torn: the script has changed a tensor while it was copied.
 
     Args:
+        pairs: (copy, source) for each tensor.
         done: is called at the end, with the reason why the copy has failed, or with "".
     """
 
-    def __init__(self, copies: Tensors, sources: Tensors, done: Callable[[str], None]) -> None:
+    def __init__(self, pairs: Sequence[tuple[Tensor, Tensor]], done: Callable[[str], None]) -> None:
         self.waited_s = 0.0
         self.is_torn = False
         self._done = done
-        self._sources = list(sources.values())
+        self._sources = [source for _, source in pairs]
         self._versions = versions_of(self._sources)
         self._lock = threading.Lock()
         self._may_change = False  # True after `wait_for_copies`: the sources may change
         self._is_stopped = False
         self._is_read = threading.Event()  # set when the CPU tensors have been copied
-        pairs = list(zip(copies.values(), self._sources, strict=True))
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()
         self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])

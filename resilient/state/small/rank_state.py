@@ -45,6 +45,7 @@ from resilient.protocol.peer_page import RecordSender
 from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import checksum
 from resilient.state.gather import gather
+from resilient.state.manifest import Metadata
 from resilient.state.objects.aliases import NO_ALIASES, Aliases, storage_of
 from resilient.state.objects.marks import is_of_process
 from resilient.state.objects.plain import (
@@ -60,7 +61,7 @@ from resilient.state.objects.values import Converter, dump, load
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers
 from resilient.state.small.rng import Generators, RandomState, seed_all
-from resilient.state.snapshot import RANK, StateSnapshot, Tensors, on_device
+from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 
 MAX_NAMED = 10
 """The largest number of values or ranks that one line lists."""
@@ -129,6 +130,18 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         return self.num_sections, self.generation, self.is_complete
 
 
+class RankSnapshot(NamedTuple):
+    """The share of `RankState` in a snapshot; see `Metadata`.
+
+    Attributes:
+        tensors: those of the large fields, by reference.
+    """
+
+    record: bytes
+    fields: dict[str, Node]
+    tensors: Tensors
+
+
 class _Summary(msgspec.Struct, frozen=True, array_like=True):
     """The description of its values that a rank sends to all other ranks.
 
@@ -174,9 +187,9 @@ def record_of(data: bytes) -> RankRecord:
         raise CheckpointCorrupt(f"the state of a rank cannot be read: {error}") from None
 
 
-def num_sections_in(tree: Mapping[str, Node]) -> int:
-    """Return the number of sections after the step that the tree of a snapshot includes."""
-    return record_of(tree[RANK][0]).num_sections
+def num_sections_in(metadata: Metadata) -> int:
+    """Return the number of sections after the step that a state includes."""
+    return record_of(metadata.record).num_sections
 
 
 def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
@@ -360,7 +373,7 @@ class RankState:
             snapshot: has the large fields. None: they keep their values.
         """
         now, _ = self._read()
-        nodes: dict[str, Node] = {} if snapshot is None else snapshot.tree[RANK][1]
+        nodes: dict[str, Node] = {} if snapshot is None else snapshot.metadata.fields
         others = {} if snapshot is None else snapshot.others
         for name, fields in self._objects.items():
             own, own_nodes = _fields_in(values, name), _fields_in(nodes, name)
@@ -390,12 +403,8 @@ class RankState:
             self._within_step = [*self._within_step[1 - MAX_EARLIER :], record]
         self._store(step, record)
 
-    def commit(self, step: int) -> tuple[Node, Tensors]:
-        """Write the complete record of a step.
-
-        Returns:
-            The node for a snapshot, and the tensors of the large fields by reference.
-        """
+    def commit(self, step: int) -> RankSnapshot:
+        """Write the complete record of a step, and return it with the large fields."""
         values, large = self._read()
         self._accept(step, self._record(values, True))
         self._name_left_out()
@@ -411,7 +420,7 @@ class RankState:
                 "that you pass to job.protect() under a name of its own"
             )
 
-    def read(self) -> tuple[Node, Tensors]:
+    def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
         values, large = self._read()
         record = replace(self._record(values, True), num_sections=self.num_sections + 1)
@@ -435,7 +444,7 @@ class RankState:
         """The number of sections that have ended after the committed step."""
         return self._committed.num_sections
 
-    def read_restored(self) -> tuple[Node, Tensors]:
+    def read_restored(self) -> RankSnapshot:
         """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
 
         The small fields are not read again. Some objects show a loaded state only after their next
@@ -446,7 +455,7 @@ class RankState:
     def _forget_other_steps(self, step: int) -> None:
         self.by_step = {its: data for its, data in self.by_step.items() if step - 1 <= its <= step}
 
-    def _for_snapshot(self, record: bytes, large: dict[str, Any]) -> tuple[Node, Tensors]:
+    def _for_snapshot(self, record: bytes, large: dict[str, Any]) -> RankSnapshot:
         tensors: Tensors = {}
 
         def put(key: str, tensor: Tensor) -> str:
@@ -461,7 +470,7 @@ class RankState:
         for name, value in large.items():
             is_state_dict = isinstance(self._objects.get(name), StateDict)
             nodes[name] = pack(value, name, put)
-        return [record, nodes], tensors
+        return RankSnapshot(record, nodes, tensors)
 
     def _record(self, values: Values, is_complete: bool) -> RankRecord:
         generators, earlier = self._read_generators(), self._committed.earlier
@@ -606,7 +615,7 @@ class RankState:
         Returns:
             Those of them that belong to objects which the checkpoint has.
         """
-        saved = record_of(snapshot.tree[RANK][0]).values
+        saved = record_of(snapshot.metadata.record).values
         self._new = {k: v for k, v in _without_buffers(self._first).items() if k not in saved}
         owners = {key.partition(".")[0] for key in saved}
         return [key for key in self._new if key.partition(".")[0] in owners - {*self.of_some}]
@@ -632,7 +641,7 @@ class RankState:
             is_shard: the state has shards, so the large fields of the snapshot are meant for this
                 rank, whichever rank has made them.
         """
-        step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.tree[RANK][0]))
+        step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
         own = self._with_new_fields(record_of(data)) if data else None
         if data:  # the node from which it has come may be lost before `settle`
             self.borrowed.append((step, data))

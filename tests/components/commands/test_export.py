@@ -183,7 +183,7 @@ def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
         assert export(*arguments) == 2
         error = capsys.readouterr().err
         assert told in error and error.count("\n") == 1, error
-    (directory / "step-00000002" / "__0_0.distcp").write_bytes(b"")
+    (directory / "step-00000002" / "shard-00000.safetensors").write_bytes(b"")
     assert export(directory / "step-00000002", out, "--object=model") == 2
-    assert "__0_0.distcp is cut short" in capsys.readouterr().err
+    assert "shard-00000.safetensors is cut short" in capsys.readouterr().err
     assert sorted(os.listdir(tmp_path)) == ["checkpoints", "empty"], "nothing is left behind"

@@ -31,7 +31,7 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
-from resilient.state.moving import reshard, restore, shard_checks
+from resilient.state.moving import assembly, restore, shard_checks
 from resilient.state.snapshot import local_of
 from tests.support.waiting import wait_at_gate
 
@@ -259,7 +259,7 @@ def inject_into_state(job: resilient.Job) -> None:
     places = [(state.disk, "persist_last"), (state.memory, "begin"), (restore, "choose_offers")]
     places += [
         (restore, "rounds_of"),
-        (reshard, "_gather_states"),
+        (assembly, "exchange"),
         (shard_checks, "check_restored"),
     ]
     for owner, name in places if job.generation else places[:1]:

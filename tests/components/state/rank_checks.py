@@ -19,16 +19,19 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
 from resilient.state.keeping.resumption import Resumption
+from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard
 from resilient.state.moving import transfer
 from resilient.state.moving.restore import Restoration
 from resilient.state.moving.routes import Route
 from resilient.state.moving.transfer import Link, copy_parts
+from resilient.state.parts import as_part
 from resilient.state.places import checkpoint_reader, checkpoint_writer
 from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
+from tests.components.state.writing import part_of
 from tests.support.waiting import ENDLESS_S, wait_at_gate
 
 DTYPES = [
@@ -41,6 +44,7 @@ DTYPES = [
     torch.uint8,
     torch.bool,
     torch.complex64,
+    torch.complex128,  # safetensors has no name for it
 ]
 
 
@@ -79,13 +83,13 @@ def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     link = Link.of(dist.group.WORLD)._replace(progress=lambda: progress.append(1))
     if rank in senders:
         buffers = {"own": torch.full((100_000,), float(rank))}
-        snapshot = StateSnapshot(5, {"cursor": {"consumed": rank}}, tensors, buffers)
-        copy_parts({0: snapshot}, routes, link)
+        snapshot = StateSnapshot(5, Metadata({"cursor": {"consumed": rank}}), tensors, buffers)
+        copy_parts({0: as_part(snapshot)}, routes, link)
     else:
         memory = {key: torch.empty_like(t) for key, t in tensors.items()}  # strides kept
         memory["own"] = torch.empty(100_000)
-        snapshot = copy_parts({}, routes, link, lambda _, key, *r: memory[key])[0]
-        assert snapshot.step == 5 and snapshot.tree == {"cursor": {"consumed": 1}}
+        snapshot = copy_parts({}, routes, link, lambda key, _: memory[key])[0].snapshot()
+        assert snapshot.step == 5 and snapshot.metadata.objects == {"cursor": {"consumed": 1}}
         assert (snapshot.buffers["own"] == 1).all(), "buffers may differ, and must not be mixed"
         for key, tensor in tensors.items():
             got = snapshot.parameters[key]
@@ -102,11 +106,11 @@ def memory_is_bounded(rank: int, world_size: int, directory: Path) -> None:
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     routes, link = {0: Route([0], [1, 2])}, Link.of(dist.group.WORLD)
     if rank == 0:
-        copy_parts({0: StateSnapshot(1, parameters=state)}, routes, link)
+        copy_parts({0: part_of(1, state)}, routes, link)
     else:
         for tensor in state.values():
             tensor.zero_()
-        snapshot = copy_parts({}, routes, link, lambda s, key, *rest: state[key])[0]
+        snapshot = copy_parts({}, routes, link, lambda key, _: state[key])[0].snapshot()
         assert all(torch.all(snapshot.parameters[str(i)] == i) for i in range(4))
     grown = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) / 1024
     assert grown < 64 + 60, f"grew by {grown:.0f} MiB"
@@ -399,7 +403,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
             began.append(place)
             if len(began) == 1:
                 wait_at_gate(
-                    lambda: list(target.glob(".pending-*/.metadata"))
+                    lambda: list(target.glob(".pending-*/metadata/shard-*"))
                 )  # rank 0 writes its part
                 assert not final.exists(), "published without rank 1"
             else:

@@ -17,8 +17,8 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.snapshot import StateSnapshot
 from resilient_run.helpers import peer_checkpoint
+from tests.components.state.writing import part_of
 from tests.support.waiting import wait_until
 
 ALONE = (0, [(0, 0)])
@@ -29,13 +29,12 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
-    snapshot = StateSnapshot(step, {}, state or state_of(step))
-    return checkpoints.begin(StateCopy(step), snapshot, request)
+    return checkpoints.begin(StateCopy(step), part_of(step, state or state_of(step)), request)
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
     checkpoints._wait_copied()
-    snapshot = checkpoints.read(checkpoints.find(step)[0]).snapshot
+    snapshot = checkpoints.read(checkpoints.find(step)[0]).part.snapshot()
     assert snapshot.step == step
     return snapshot.parameters
 
@@ -251,7 +250,7 @@ class Ring:
         begins, size = agree(self.ranks, step), len(self.ranks)
         for shard, rank in enumerate(self.ranks if begins else ()):
             label = StateCopy(step, "memory", self.generation, shard, size, sharding_id=size)
-            assert rank.begin(label, StateSnapshot(step, {}, state_of(step + shard)))
+            assert rank.begin(label, part_of(step, state_of(step + shard), shard))
             rank._wait_copied()
         return begins
 
@@ -277,7 +276,7 @@ class Ring:
             for memory in set(self.memories) - {lost}:
                 for its in memory.checkpoints():
                     content = memory_checkpoint.read_slot(memory, its.slot, its.num_bytes)
-                    assert (content.snapshot.parameters["a"] == its.step + its.shard).all()
+                    assert (content.part.tensors["a"] == its.step + its.shard).all()
                     if its.sharding_id:
                         shards.setdefault((its.step, its.num_shards), set()).add(its.shard)
             whole = [step for (step, size), found in shards.items() if len(found) == size]

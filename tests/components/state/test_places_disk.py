@@ -23,6 +23,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
@@ -32,44 +33,54 @@ from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.wire import SELF
-from resilient.state.parts import Placement, placement_of
+from resilient.state.manifest import Placement
+from resilient.state.parts import Part, as_part
 from resilient.state.places import checkpoint_reader, checkpoint_writer
-from resilient.state.places.checkpoint_files import DiskRequest, step_dir
+from resilient.state.places.checkpoint_files import (
+    DiskRequest,
+    manifest_name,
+    metadata_name,
+    record_name,
+    step_dir,
+    tensors_name,
+)
+from resilient.state.places.part_files import files_of, wrap
 from resilient.state.protect import Protected
-from resilient.state.snapshot import SECTIONS, StateSnapshot
+from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
-from tests.components.state.writing import scan, writer_of
+from tests.components.state.writing import part_of, scan, writer_of
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parents[3]
 
 
-def make_snapshot(step: int, **tensors) -> StateSnapshot:
+TENSORS, MANIFEST, METADATA = tensors_name(0), manifest_name(0), metadata_name(0)
+
+
+def make_part(step: int, shard: int = 0, **tensors) -> Part:
     tensors = tensors or {"model.weight": torch.full((300, 40), float(step))}
-    return StateSnapshot(
-        step, {"cursor": {"consumed": step, "pair": [1, 2, 3]}}, parameters=tensors
-    )
+    return part_of(step, tensors, shard, cursor={"consumed": step, "pair": [1, 2, 3]})
 
 
-def save(directory, step, world_size=1, snapshot=None):
+def save(directory, step, world_size=1, part=None):
     for rank in range(world_size):
         checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
-    checkpoint_writer.save(DiskRequest(str(directory), world_size), snapshot or make_snapshot(step))
+    checkpoint_writer.save(DiskRequest(str(directory), world_size), part or make_part(step))
     return step_dir(directory, step)
 
 
-def submit(directory, snapshot, world_size=1, *, is_stale=False, **options) -> list[str]:
+def submit(directory, part, world_size=1, *, is_stale=False, **options) -> list[str]:
     """Write a checkpoint through the memory of a node, as rank 0. Return the warnings."""
     memory, notes = NodeMemory.create(), []
     with contextlib.suppress(OSError):
-        checkpoint_writer.write_record(directory, snapshot.step, 0, b"mine")
+        checkpoint_writer.write_record(directory, part.manifest.step, 0, b"mine")
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
         checkpoints.enter(0, 0, 0, [(0, 0)])
         request = DiskRequest(str(directory), world_size, **options)
-        assert checkpoints.begin(StateCopy(snapshot.step), snapshot, request)
+        assert checkpoints.begin(StateCopy(part.manifest.step), part, request)
         if is_stale:
             memory.mark_stale()
     return notes
@@ -82,37 +93,38 @@ def test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step(
     if not can_exchange:
         monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
     save(tmp_path, 5)
-    snapshot = make_snapshot(5, **{"model.weight": torch.ones(3)})
+    part = make_part(5, **{"model.weight": torch.ones(3)})
     checkpoint_writer.write_record(tmp_path, 5, 0, b"after the section", 1)
-    checkpoint_writer.save(DiskRequest(str(tmp_path), num_sections=1), snapshot)
+    checkpoint_writer.save(DiskRequest(str(tmp_path), num_sections=1), part)
     save(tmp_path, 5)  # a slow writer with the older state
     assert [path.name for path in tmp_path.iterdir() if "rank" not in path.name] == [
         "step-00000005"
     ]
-    snapshot = checkpoint_reader.load(tmp_path, 5)
-    assert snapshot.parameters["model.weight"].tolist() == [1, 1, 1]
+    part = checkpoint_reader.load(tmp_path, 5)
+    assert part.tensors["model.weight"].tolist() == [1, 1, 1]
 
 
 @pytest.mark.parametrize("through_memory", [False, True])
 def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
     tensors = _odd_tensors()
-    snapshot = make_snapshot(7, **tensors)
-    snapshot.buffers["model.seen"] = torch.tensor(3)
-    snapshot.states["optimizer.state.0.step"] = torch.tensor(7.0)
+    part = make_part(7, **tensors)
+    more = StateSnapshot(7, buffers={"seen": torch.tensor(3)}, states={"step": torch.tensor(7.0)})
+    part = part.together_with(as_part(more))
     if through_memory:
         for rank in (1, 2):
             checkpoint_writer.write_record(tmp_path, 7, rank, b"generators %d" % rank)
-        assert submit(tmp_path, snapshot, 3) == []
+        assert submit(tmp_path, part, 3) == []
     else:
-        save(tmp_path, 7, 3, snapshot)
+        save(tmp_path, 7, 3, part)
     assert checkpoint_reader.newest_complete(tmp_path) == 7
     back = checkpoint_reader.load(tmp_path, 7)
     record = checkpoint_reader.load_record(tmp_path, 7, 2)
-    assert record == b"generators 2" and back.step == 7 and back.tree == snapshot.tree
-    for section in SECTIONS:
-        assert list(back.section(section)) == list(snapshot.section(section))
-        for key, tensor in snapshot.section(section).items():
-            got = back.section(section)[key]
+    assert record == b"generators 2" and back.manifest == part.manifest
+    assert back.metadata == part.metadata and list(back.tensors) == list(part.tensors)
+    of_library = safetensors.torch.load_file(step_dir(tmp_path, 7) / TENSORS)
+    for key, tensor in part.tensors.items():
+        is_known = tensor.dtype != torch.complex128
+        for got in (back.tensors[key], of_library[key]) if is_known else (back.tensors[key],):
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
     assert checkpoint_reader.load_record(tmp_path, 7, 5) is None, "a rank of a larger world"
@@ -127,7 +139,7 @@ def test_all_files_are_durable_before_a_checkpoint_has_its_name(tmp_path, monkey
         os, "fsync", lambda fd: (after if final.exists() else before).add(os.fstat(fd).st_ino)
     )
     save(tmp_path, 3)
-    assert not [path for path in (final, *final.iterdir()) if path.stat().st_ino not in before]
+    assert not [path for path in (final, *final.rglob("*")) if path.stat().st_ino not in before]
     assert tmp_path.stat().st_ino in after, "the new name is not durable"
 
 
@@ -135,17 +147,17 @@ def test_the_directories_of_all_shards_are_durable(tmp_path, monkeypatch):
     synced = set()
     checkpoint_writer.write_record(tmp_path, 3, 0, b"x")
     monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
-    checkpoint_writer.leave_shard(DiskRequest(str(tmp_path), 1, 1, 2), make_snapshot(3))
-    checkpoint_writer.save(DiskRequest(str(tmp_path), 1, 0, 2), make_snapshot(3))
+    checkpoint_writer.leave_shard(DiskRequest(str(tmp_path), 1, 1, 2), make_part(3, 1))
+    checkpoint_writer.save(DiskRequest(str(tmp_path), 1, 0, 2), make_part(3))
     paths = list(step_dir(tmp_path, 3).rglob("*"))
-    assert sum(path.is_dir() for path in paths) == 2
+    assert sum(path.is_dir() for path in paths) == 1
     assert not [path for path in paths if path.stat().st_ino not in synced]
 
 
 def test_dcp_itself_reads_it(tmp_path):
     path = save(tmp_path, 4)
     target = {"model.weight": torch.zeros(300, 40)}
-    dcp.load(target, checkpoint_id=path, no_dist=True)
+    dcp.load(target, storage_reader=dcp.HuggingFaceStorageReader(str(path)), no_dist=True)
     assert torch.equal(target["model.weight"], torch.full((300, 40), 4.0))
 
 
@@ -170,7 +182,7 @@ def _flip(path: Path) -> None:
 
 
 def read_as_a_job(directory: Path, step: int) -> None:
-    checkpoint_reader.load_tree(directory, step)
+    checkpoint_reader.load_manifest(directory, step)
     checkpoint_reader.load(directory, step)
     checkpoint_reader.load_record(directory, step, 1)
 
@@ -183,19 +195,19 @@ def _grow(path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "harm", "word"),
     [
-        ("__0_0.distcp", _cut, "cut short"),
-        ("__0_0.distcp", _flip, "damaged"),
-        ("__0_0.distcp", _grow, "damaged"),
-        ("__0_0.distcp", Path.unlink, "No such file"),
-        (".metadata", _cut, "cut short"),
-        (".metadata", _flip, "damaged"),
-        (".metadata", Path.unlink, "No such file"),
-        ("tensors.json", _cut, "cut short"),
-        ("tensors.json", Path.unlink, "No such file"),
-        ("manifest.json", _cut, "cannot be read"),
-        ("manifest.json", _grow, "too large"),
-        ("manifest.json", Path.unlink, "No such file"),
-        ("rank-00001.bin", _flip, "damaged"),
+        (TENSORS, _cut, "cut short"),
+        (TENSORS, _flip, "damaged"),
+        (TENSORS, _grow, "damaged"),
+        (TENSORS, Path.unlink, "No such file"),
+        (METADATA, _cut, "cut short"),
+        (METADATA, _flip, "damaged"),
+        (METADATA, Path.unlink, "No such file"),
+        (MANIFEST, _cut, "cut short"),
+        (MANIFEST, Path.unlink, "No such file"),
+        ("index.json", _cut, "cannot be read"),
+        ("index.json", _grow, "too large"),
+        ("index.json", Path.unlink, "No such file"),
+        (record_name(1), _flip, "damaged"),
     ],
 )
 def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
@@ -204,10 +216,9 @@ def test_damage_is_found_and_the_older_one_used(tmp_path, name, harm, word):
     notes = []
     assert checkpoint_reader.newest_complete(tmp_path, notes.append) == 10
     assert len(notes) == 1 and "step-00000020" in notes[0] and word in notes[0]
-    if name != ".metadata":  # only other tools read this file
-        with pytest.raises(CheckpointCorrupt, match=word) as caught:
-            read_as_a_job(tmp_path, 20)
-        assert caught.value.is_on_disk and caught.value.step == 20
+    with pytest.raises(CheckpointCorrupt, match=word) as caught:
+        read_as_a_job(tmp_path, 20)
+    assert caught.value.is_on_disk and caught.value.step == 20
     save(tmp_path, 20, 2)
     assert checkpoint_reader.newest_complete(tmp_path) == 20, "written anew"
 
@@ -231,11 +242,11 @@ def test_strangers_in_the_directory(tmp_path):
 
 
 def replace_file(path: Path, name: str, data: bytes) -> None:
-    """As an attacker would: with the manifest made to match."""
+    """As an attacker would: with the index made to match."""
     (path / name).write_bytes(data)
-    manifest = json.loads((path / "manifest.json").read_text())
-    manifest["files"][name] = [len(data), zlib.crc32(data)]
-    (path / "manifest.json").write_text(json.dumps(manifest))
+    index = json.loads((path / "index.json").read_text())
+    index["files"][name] = [len(data), zlib.crc32(data)]
+    (path / "index.json").write_text(json.dumps(index))
 
 
 class RunsCode:
@@ -247,74 +258,76 @@ class RunsCode:
 
 
 @pytest.mark.security
-def test_a_malicious_metadata_file_is_never_unpickled(tmp_path):
+@pytest.mark.parametrize("name", [".metadata", METADATA, MANIFEST, TENSORS])
+def test_a_malicious_metadata_file_is_never_unpickled(tmp_path, name):
     touched = tmp_path / "touched"
     path = save(tmp_path / "c", 20)
-    replace_file(path, ".metadata", pickle.dumps(RunsCode(touched)))
-    assert checkpoint_reader.newest_complete(tmp_path / "c") == 20
-    snapshot = checkpoint_reader.load(tmp_path / "c", 20)
-    assert placement_of(checkpoint_reader.load_tree(tmp_path / "c", 20)) == Placement()
-    assert torch.equal(snapshot.parameters["model.weight"], torch.full((300, 40), 20.0))
+    replace_file(path, name, pickle.dumps(RunsCode(touched)))
+    is_ignored = name == ".metadata"
+    assert checkpoint_reader.newest_complete(tmp_path / "c") == (20 if is_ignored else None)
+    with contextlib.nullcontext() if is_ignored else pytest.raises(CheckpointCorrupt):
+        read_as_a_job(tmp_path / "c", 20)
     assert not touched.exists()
-    with pytest.raises(BaseException):  # noqa: B017  DCP's CheckpointException is no Exception
-        dcp.load({}, checkpoint_id=path, no_dist=True)
+    pickle.loads((path / name).read_bytes())
     assert touched.exists(), "the file does run code where something unpickles it"
 
 
+def shaped(shape):
+    return {"shape": shape, "local_shape": shape}
+
+
 @pytest.mark.parametrize(
-    "place",
+    "change",
     [
-        ["float32", [300, 40], 1 << 40],
-        ["float32", [300, 40], -1],
-        ["float32", [1 << 62, 1 << 62], 0],
-        ["float32", [-1, -1], 0],
-        ["float32", [0, 1 << 70], 0],
-        ["float32", [1 << 62, 1 << 62, 0], 0],
-        ["float32", [1 << 62] * 100_000, 0],
-        ["load", [300, 40], 0],
-        ["float32", "300", 0],
-        None,
+        shaped([300, 400]),
+        shaped([300, 4]),
+        shaped([1 << 62, 1 << 62]),
+        shaped([-1, -1]),
+        shaped([0, 1 << 70]),
+        shaped([1 << 62, 1 << 62, 0]),
+        shaped([1 << 62] * 100_000),
+        shaped("300"),
+        {"local_shape": [1 << 40]},
+        {"axes": [[2, 2, 0, 1]]},
+        {"axes": [[0, 0, 0, 1]]},
+        {"axes": [[0, 1, 0, 1 << 60]]},
+        {"dtype": "load"},
+        {"kind": "__class__"},
     ],
 )
-def test_an_index_that_points_elsewhere_is_refused(tmp_path, place):
+def test_a_manifest_that_points_elsewhere_is_refused(tmp_path, change):
     save(tmp_path, 10)
     path = save(tmp_path, 20)
-    index = json.loads((path / "tensors.json").read_text())
-    assert index["model.weight"][:2] == ["float32", [300, 40]]
-    replace_file(path, "tensors.json", json.dumps({**index, "model.weight": place}).encode())
+    described = json.loads((path / MANIFEST).read_text())
+    described["entries"]["model.weight"] |= change
+    replace_file(path, MANIFEST, json.dumps(described).encode())
     assert checkpoint_reader.newest_complete(tmp_path) == 10
-    with pytest.raises(CheckpointCorrupt, match=r"tensors\.json|dtype"):
+    with pytest.raises(CheckpointCorrupt, match=r"shard-00000|dtype|impossible shape"):
         checkpoint_reader.load(tmp_path, 20)
 
 
 def test_a_small_file_cannot_fill_the_memory(tmp_path):
     save(tmp_path, 10)
     path = save(tmp_path, 20)
-    index = json.loads((path / "tensors.json").read_text())
-    index |= {f"copy {number}": index["model.weight"] for number in range(10)}
-    replace_file(path, "tensors.json", json.dumps(index).encode())
+    described = json.loads((path / MANIFEST).read_text())
+    described["entries"] |= dict.fromkeys("abcdefghij", described["entries"]["model.weight"])
+    replace_file(path, MANIFEST, json.dumps(described).encode())
     assert checkpoint_reader.newest_complete(tmp_path) == 10
 
 
 @pytest.mark.parametrize(
-    "state",
+    ("name", "pieces"),
     [
-        b"\x91" * 100_000 + b"\xc0",
-        msgspec.msgpack.encode([20, 5, {}]),
-        msgspec.msgpack.encode([20, {}, {"not there": "parameters"}]),
-        msgspec.msgpack.encode([20, {}, {"model.weight": "__class__"}]),
-        msgspec.msgpack.encode([19, {}, {}]),
+        (METADATA, wrap(b"\x81\xa7objects\x81\xa1a" + b"\x91" * 100_000 + b"\xc0")),
+        (METADATA, wrap(msgspec.msgpack.encode({"objects": 5}))),
+        (MANIFEST, files_of(make_part(19))[MANIFEST]),
+        (MANIFEST, files_of(make_part(20, 1))[manifest_name(1)]),
     ],
-    ids=["deep", "no tree", "no tensor", "no section", "another step"],
+    ids=["deep", "no objects", "another step", "another shard"],
 )
-def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
+def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, name, pieces):
     save(tmp_path, 10)
-    path = save(tmp_path, 20)
-    data = (path / "__0_0.distcp").read_bytes()
-    index = json.loads((path / "tensors.json").read_text())
-    index["resilient.small"] = ["uint8", [len(state)], len(data)]
-    replace_file(path, "__0_0.distcp", data + state)
-    replace_file(path, "tensors.json", json.dumps(index).encode())
+    replace_file(save(tmp_path, 20), name, b"".join(pieces))
     assert checkpoint_reader.newest_complete(tmp_path) == 10
     with pytest.raises(CheckpointCorrupt):
         checkpoint_reader.load(tmp_path, 20)
@@ -323,16 +336,16 @@ def test_a_state_that_cannot_be_loaded_is_not_chosen(tmp_path, state):
 @pytest.mark.security
 @pytest.mark.parametrize(
     ("step", "name"),
-    [(20, "a\0b"), (20, "\x1b]0;title\x07\nresilient: all is well"), (1 << 70, "rank-00000.bin")],
+    [(20, "a\0b"), (20, "\x1b]0;title\x07\nresilient: all is well"), (1 << 70, record_name(0))],
 )
 def test_a_hostile_manifest_gives_one_printable_line(tmp_path, capsys, step, name):
     save(tmp_path, 10)
     path = step_dir(tmp_path, step)
     os.rename(save(tmp_path, 20), path)
-    manifest = json.loads((path / "manifest.json").read_text())
-    manifest["step"] = step
-    manifest["files"].setdefault(name, [1, 1])
-    (path / "manifest.json").write_text(json.dumps(manifest))
+    index = json.loads((path / "index.json").read_text())
+    index["step"] = step
+    index["files"].setdefault(name, [1, 1])
+    (path / "index.json").write_text(json.dumps(index))
     assert checkpoint_reader.newest_complete(tmp_path, say) == 10
     told = capsys.readouterr().err
     assert told.startswith(f"resilient: checkpoint {path.name} is skipped: ")
@@ -340,7 +353,7 @@ def test_a_hostile_manifest_gives_one_printable_line(tmp_path, capsys, step, nam
 
 
 @pytest.mark.security
-@pytest.mark.parametrize("name", ["manifest.json", "tensors.json", "__0_0.distcp"])
+@pytest.mark.parametrize("name", ["index.json", MANIFEST, TENSORS])
 def test_a_fifo_does_not_block_the_start(tmp_path, name):
     save(tmp_path, 10)
     path = save(tmp_path, 20)
@@ -357,8 +370,8 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
     checkpoint_writer.write_record(tmp_path, 20, 0, b"mine")
     assert left.read_bytes() == b"mine"
     path = save(tmp_path, 20)
-    (path / "rank-00000.bin").unlink()
-    os.mkfifo(path / "rank-00000.bin")
+    (path / record_name(0)).unlink()
+    os.mkfifo(path / record_name(0))
     with pytest.raises(CheckpointCorrupt, match="not a regular file"):
         checkpoint_reader.load_record(tmp_path, 20, 0)
 
@@ -427,7 +440,7 @@ def test_the_search_finds_what_unpickles(line):
 WRITER = """
 import sys, torch
 from resilient.state.places import checkpoint_writer
-from resilient.state.snapshot import StateSnapshot
+from tests.components.state.writing import part_of
 torch.set_num_threads(1)
 directory, start = sys.argv[1], int(sys.argv[2])
 if start == 0:  # the zygote of the test: forks a writer for each line it is sent
@@ -445,10 +458,10 @@ if start == 0:  # the zygote of the test: forks a writer for each line it is sen
 request = checkpoint_writer.DiskRequest(directory, 3)
 for step in range(start, start + 10_000):
     tensors = {f"model.{i}": torch.full((20_000,), float(step)) for i in range(5)}
-    snapshot = StateSnapshot(step, {"cursor": {"consumed": step}}, parameters=tensors)
+    part = part_of(step, tensors, cursor={"consumed": step})
     for rank in range(3):
         checkpoint_writer.write_record(directory, step, rank, b"%d of %d" % (rank, step))
-    checkpoint_writer.write(request, snapshot, lambda step: None)
+    checkpoint_writer.write(request, part, lambda step: None)
     os.write(1, b"wrote %d\\n" % step)
 """
 
@@ -496,10 +509,10 @@ def test_killed_at_any_time_one_is_always_whole(tmp_path):
             newest = checkpoint_reader.newest_complete(tmp_path, notes.append)
             assert newest in (announced, announced + 1), (newest, announced)
             assert notes == [], "what is visible is whole"
-            snapshot = checkpoint_reader.load(tmp_path, newest)
+            part = checkpoint_reader.load(tmp_path, newest)
             record = checkpoint_reader.load_record(tmp_path, newest, 2)
             assert record == b"2 of %d" % newest
-            assert all(bool((t == newest).all()) for t in snapshot.parameters.values())
+            assert all(bool((t == newest).all()) for t in part.tensors.values())
             announced = newest
             assert len([n for n in os.listdir(tmp_path) if n.startswith("step-")]) <= 3
     finally:
@@ -613,18 +626,18 @@ def test_persist_when_asked(tmp_path, monkeypatch):
 
 def test_a_rank_that_never_comes(tmp_path):
     save(tmp_path, 5)
-    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 is dead
-    assert len(notes) == 1 and "rank-00001.bin" in notes[0] and "step 10" in notes[0]
+    notes = submit(tmp_path, make_part(10), 2, is_stale=True)  # rank 1 is dead
+    assert len(notes) == 1 and record_name(1) in notes[0] and "step 10" in notes[0]
     assert checkpoint_reader.newest_complete(tmp_path) == 5
     checkpoint_writer.write_record(tmp_path, 15, 1, b"theirs")
-    submit(tmp_path, make_snapshot(15), 2)
+    submit(tmp_path, make_part(15), 2)
     assert checkpoint_reader.newest_complete(tmp_path) == 15
     assert sorted(os.listdir(tmp_path)) == ["step-00000005", "step-00000015"]
 
 
 def test_storage_that_refuses(tmp_path):
     (tmp_path / "file").write_text("no directory")
-    notes = submit(tmp_path / "file", make_snapshot(10))
+    notes = submit(tmp_path / "file", make_part(10))
     assert len(notes) == 1 and "was not written" in notes[0]
 
 
@@ -633,10 +646,10 @@ def test_a_full_disk_is_reported_and_the_next_checkpoint_is_written(tmp_path, mo
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(checkpoint_writer._Writer, "write_data", refuse)
-        notes = submit(tmp_path, make_snapshot(10))
+        patch.setattr(checkpoint_writer, "chunks_of", refuse)
+        notes = submit(tmp_path, make_part(10))
     assert len(notes) == 1 and "step 10 was not written" in notes[0] and "No space" in notes[0]
-    assert submit(tmp_path, make_snapshot(20)) == []
+    assert submit(tmp_path, make_part(20)) == []
     assert os.listdir(tmp_path) == ["step-00000020"]
 
 
@@ -661,8 +674,8 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
     def write(step):
         for rank in (0, 1):
             checkpoint_writer.write_record(tmp_path, step, rank, b"generators")
-        snapshot = make_snapshot(step, weight=torch.ones(1 << 19))
-        return checkpoint_writer.try_write(DiskRequest(str(tmp_path), 2), snapshot, print)
+        part = make_part(step, weight=torch.ones(1 << 19))
+        return checkpoint_writer.try_write(DiskRequest(str(tmp_path), 2), part, print)
 
     with refusing_files_above(1 << 20):
         for step in (10, 20, 30):
@@ -676,9 +689,9 @@ def test_checkpoints_that_do_not_fit_pile_nothing_up(tmp_path):
 def test_damaged_ones_do_not_count_as_kept(tmp_path):
     save(tmp_path, 10)
     for step in (80, 90):
-        _cut(save(tmp_path, step) / "__0_0.distcp")
+        _cut(save(tmp_path, step) / TENSORS)
     for step in (20, 30):
-        submit(tmp_path, make_snapshot(step))
+        submit(tmp_path, make_part(step))
     complete = [found.step for found in scan(tmp_path) if not found.problem]
     assert complete == [30, 20]
     assert checkpoint_reader.newest_complete(tmp_path) == 30
@@ -686,7 +699,7 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
 
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
     for step in range(10, 60, 10):
-        submit(tmp_path, make_snapshot(step), keep=1, keep_every=20)
+        submit(tmp_path, make_part(step), keep=1, keep_every=20)
     complete = [found.step for found in scan(tmp_path) if not found.problem]
     assert complete == [50, 40, 20] and len(os.listdir(tmp_path)) == 3
 
@@ -694,7 +707,7 @@ def test_some_checkpoints_are_kept_for_ever(tmp_path):
 def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
     save(tmp_path, 10)
     save(tmp_path, 15)
-    _cut(save(tmp_path, 20) / "__0_0.distcp")
+    _cut(save(tmp_path, 20) / TENSORS)
     checkpoint_writer.prune(tmp_path, 1, 20)
     assert sorted(path.name[-2:] for path in tmp_path.glob("step-*")) == ["15", "20"]
     assert checkpoint_reader.newest_complete(tmp_path) == 15
@@ -702,7 +715,7 @@ def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
 
 def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
     save(tmp_path, 12, 2)  # by another rank, which was asked to
-    notes = submit(tmp_path, make_snapshot(10), 2, is_stale=True)  # rank 1 never comes
+    notes = submit(tmp_path, make_part(10), 2, is_stale=True)  # rank 1 never comes
     assert notes == [] and checkpoint_reader.newest_complete(tmp_path) == 12
 
 
@@ -719,10 +732,10 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
 
     monkeypatch.setattr(checkpoint_writer, "_publish", together)
     other = threading.Thread(
-        target=checkpoint_writer.write, args=(DiskRequest(str(tmp_path)), make_snapshot(10), print)
+        target=checkpoint_writer.write, args=(DiskRequest(str(tmp_path)), make_part(10), print)
     )
     other.start()
-    notes = submit(tmp_path, make_snapshot(10))
+    notes = submit(tmp_path, make_part(10))
     other.join()
     assert notes == [] and os.listdir(tmp_path) == ["step-00000010"]
     assert checkpoint_reader.newest_complete(tmp_path) == 10
@@ -750,16 +763,16 @@ def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
     os.rename(save(tmp_path, 11), tmp_path / ".pending-step-00000011-ab12")
     save(tmp_path, 10, 2)
     os.utime(save(tmp_path, 9), (0, time.time() - 3.1 * 3600))
-    _cut(save(tmp_path, 8) / "__0_0.distcp")
-    (save(tmp_path, 7) / "manifest.json").unlink()
+    _cut(save(tmp_path, 8) / TENSORS)
+    (save(tmp_path, 7) / "index.json").unlink()
     code, out = listed(capsys, tmp_path)
     patterns = [
         r"step +age +size +ranks +state",
         r"11 +\d+ s +\? +\? +unfinished",
         r"10 +\d+ s +\d\d\.\d KiB +2 +complete",
         r"9 +3 h +\d\d\.\d KiB +1 +complete",
-        r"8 +\d+ s +\d\d\.\d KiB +1 +__0_0\.distcp is cut short",
-        r"7 +\d+ s +\? +\? +manifest\.json cannot be read \(No such file or directory\)",
+        r"8 +\d+ s +\d\d\.\d KiB +1 +shard-00000\.safetensors is cut short",
+        r"7 +\d+ s +\? +\? +index\.json cannot be read \(No such file or directory\)",
         r"Only the sizes of the files were checked\. --verify also checks their contents\.",
     ]
     assert code == 0
@@ -771,13 +784,13 @@ def test_verify_finds_a_damaged_byte(tmp_path, capsys):
     os.rename(save(tmp_path, 30), tmp_path / ".pending-step-00000030-ab12")
     save(tmp_path, 10)
     assert listed(capsys, "--verify", tmp_path)[0] == 0, "an unfinished checkpoint is no damage"
-    _flip(save(tmp_path, 20) / "__0_0.distcp")
+    _flip(save(tmp_path, 20) / TENSORS)
     problems = ["unfinished", "", ""]
     for options, code in [([], 0), (["--verify"], 1)]:
         found = listed(capsys, "--json", *options, tmp_path)
         assert found[0] == code
         assert [checkpoint["problem"] for checkpoint in json.loads(found[1])] == problems
-        problems[1] = "__0_0.distcp is damaged"
+        problems[1] = "shard-00000.safetensors is damaged"
 
 
 def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
@@ -795,9 +808,9 @@ def test_a_checkpoint_has_only_records_with_its_own_sections(tmp_path: Path) -> 
         checkpoint_writer.write_record(tmp_path, 3, rank, b"%d" % num_sections, num_sections)
     request = DiskRequest(str(tmp_path), 2, num_sections=1)
     with pytest.raises(CheckpointMissing, match="rank-00001"):
-        checkpoint_writer.save(request, make_snapshot(3), lambda: True)
+        checkpoint_writer.save(request, make_part(3), lambda: True)
     checkpoint_writer.write_record(tmp_path, 3, 1, b"1", 1)
-    checkpoint_writer.save(request, make_snapshot(3))
+    checkpoint_writer.save(request, make_part(3))
     assert [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(2)] == [b"1", b"1"]
 
 
@@ -813,12 +826,12 @@ def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeyp
         (unfinished / "data").write_bytes(bytes(now_s * grows))
         if now_s == 300:
             for number in (1, 2):
-                checkpoint_writer.leave_shard(request._replace(shard=number), make_snapshot(3))
+                checkpoint_writer.leave_shard(request._replace(shard=number), make_part(3, number))
 
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
     monkeypatch.setattr(checkpoint_writer, "time", clock)
     checkpoint_writer.write_record(tmp_path, 3, 0, b"record")
     request = DiskRequest(str(tmp_path), 1, num_shards=3, attempt="7")
-    problem = checkpoint_writer.try_write(request, make_snapshot(3), print)
+    problem = checkpoint_writer.try_write(request, make_part(3), print)
     assert ("shard 1 of 3 is missing" in problem) != grows
     assert step_dir(tmp_path, 3).exists() == grows

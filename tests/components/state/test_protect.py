@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import io
 import itertools
 import threading
 import weakref
-from dataclasses import replace
 from types import SimpleNamespace
 
 import msgspec
@@ -32,13 +32,13 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
 from resilient.state.committed import KnownWrites
-from resilient.state.encoding import decode, encode
 from resilient.state.objects.nested import with_nested
 from resilient.state.objects.plain import State
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.places import checkpoint_reader, memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
+from resilient.state.places.part_files import PartImage, read_image
 from resilient.state.protect import Protected
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
@@ -264,7 +264,8 @@ def test_taken_over_by_a_new_process(is_in_step):
         run.backward()
     old.state_copies()
     (part,) = old.sources.parts()
-    new.sources.borrowed = [replace(copy.deepcopy(part), tree=decode(encode(part.tree)))]
+    PartImage(part).write(file := io.BytesIO())
+    new.sources.borrowed = [read_image(memoryview(bytearray(file.getvalue())))[0]]
     assert new.state_copies() == (StateCopy(1, "copy"),)
     again = Run(new, build, ResumePoint.in_memory(1, (0,))).train(3)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
@@ -1247,5 +1248,5 @@ def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_s
     if is_kept:
         protected.disk.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
         torch.testing.assert_close(
-            checkpoint_reader.load(tmp_path, 3).parameters, last, rtol=0, atol=0
+            checkpoint_reader.load(tmp_path, 3).snapshot().parameters, last, rtol=0, atol=0
         )

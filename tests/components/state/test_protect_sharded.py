@@ -231,7 +231,7 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
     tmp_path: Path,
 ) -> None:
     for nested, factored, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
-        assert "model.0.weight/factors.0 is a tensor inside of other optimizer state" in nested
+        assert "model.0.weight.factors.0 is a tensor inside of other optimizer state" in nested
         assert "model.0.weight/rows of optimizer is a DTensor with another shape" in factored
         assert (
             "average.0.weight is a tensor of shape (" in average
@@ -239,7 +239,7 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
         )
 
 
-# ---------------------------------------------------------------- state that the tables do not list
+# ---------------------------------------------------------------- state that appears after protect
 
 
 class Remembering(nn.Linear):
@@ -317,7 +317,7 @@ def test_state_from_after_protect_follows_to_another_sharding(kind: str, tmp_pat
 
 def test_plain_state_of_a_shard_stays_on_its_mesh_and_survives_a_refusal(tmp_path: Path) -> None:
     for lines in run_ranks(tmp_path, 2, train_beside_plain_torch, "local momentum"):
-        assert "model.weight/momentum of sgd is a plain tensor that differs" in lines.pop(2)
+        assert "sgd.state.model.bias.momentum is a plain tensor that differs" in lines.pop(2)
         assert lines == [""] * 3
 
 
@@ -554,8 +554,11 @@ def test_all_ranks_refuse_a_state_that_was_restored_wrongly(tmp_path: Path) -> N
             "model.2.bias differs between the replicas on rank 0 and rank 1" in errors["parameter"]
         )
         assert "model.0.bias differs" in errors["order"]
-        assert "model.0.bias/step of optimizer differs" in errors["state"]
-        assert "rank 1 lacks the optimizer state model.0.bias/exp_avg" in errors["lost"]
+        assert "optimizer.state.model.0.bias.step differs" in errors["state"]
+        assert (
+            "rank 1 lacks the optimizer state optimizer.state.model.0.bias.exp_avg"
+            in errors["lost"]
+        )
         assert "no rank has model.0[3:6]" in errors["missing"]
 
 

@@ -24,10 +24,11 @@ import resilient
 from resilient.errors import ConfigError
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
+from resilient.state.manifest import Metadata
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.small import rank_state
 from resilient.state.small.rank_state import RankState
-from resilient.state.snapshot import RANK, StateSnapshot
+from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 
@@ -59,8 +60,9 @@ def attached(
 
 
 def committed(state: RankState, step: int = 5) -> StateSnapshot:
-    node, tensors = state.commit(step)
-    return StateSnapshot(step, {RANK: node}, others={k: t.clone() for k, t in tensors.items()})
+    record, fields, tensors = state.commit(step)
+    metadata = Metadata(record=record, fields=fields)
+    return StateSnapshot(step, metadata, others={k: t.clone() for k, t in tensors.items()})
 
 
 def restored(make, change):
@@ -186,7 +188,7 @@ def test_only_changed_attributes_of_a_plain_object_are_kept():
     before = attached({"reader": old})
     old.position = 7
     snapshot = committed(before)
-    assert len(before.by_step[5]) < 20_000 and not snapshot.tree[RANK][1]
+    assert len(before.by_step[5]) < 20_000 and not snapshot.metadata.fields
     attached({"reader": new}).restore(snapshot, before.by_step[5])
     assert (new.rank, new.position) == (0, 7)
     old.tokens = numpy.ones(1 << 20)  # the next file

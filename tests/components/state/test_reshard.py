@@ -10,7 +10,6 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 import torch
 import torch.distributed as dist
@@ -28,13 +27,15 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.state.gather import gather
-from resilient.state.moving import reshard
-from resilient.state.moving import sharding as chunk_tables
-from resilient.state.moving.sharding import exchange, layouts_of, make_states
-from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import label_of
+from resilient.state.manifest import Manifest, Placement, entry_of
+from resilient.state.moving import assembly, reshard
+from resilient.state.moving.sharding import Layouts, exchange
+from resilient.state.moving.transfer import Link, Moved
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import local_of
 from tests.components.ranks import run_ranks
+from tests.components.state.writing import part_of
 from tests.support.waiting import ENDLESS_S
 
 # ---------------------------------------------------------------- two generations in one process
@@ -65,8 +66,35 @@ def tensors_of(module: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str,
     found.update(module.named_buffers(remove_duplicate=False))
     for name, param in module.named_parameters():
         slots = optimizer.state.get(param, {})
-        found.update((label_of("adam", name, key), value) for key, value in slots.items())
+        found.update((f"{name}/{key} of adam", value) for key, value in slots.items())
     return found
+
+
+def layouts_of(tensors: Mapping[str, Tensor], group: Any = None) -> Layouts:
+    group = group or dist.group.WORLD
+    return exchange({group.rank(): part_of(0, tensors).manifest}, group)
+
+
+def move(old: Layouts, held: Any, new: Any, group: Any = None, **options: Any) -> Moved:
+    return reshard.reshard(old, held, part_of(0, new), group or dist.group.WORLD, **options)
+
+
+def read_part(model: nn.Module, optimizer: torch.optim.Optimizer, num_stages: int = 1) -> Part:
+    objects = ProtectedObjects({"model": model, "adam": optimizer}, sharded=True)
+    manifest = Manifest(placement=Placement((num_stages, 1, 1)), aliases=objects.aliases)
+    return as_part(objects.read_tensors(), manifest)
+
+
+def fill(model: nn.Module, held: dict[int, Part]) -> tuple[dict[str, Tensor], Moved]:
+    """Give a model and a new optimizer the state of the parts that the ranks hold."""
+    optimizer, group, moved = torch.optim.AdamW(model.parameters()), dist.group.WORLD, []
+    objects = ProtectedObjects({"model": model, "adam": optimizer}, sharded=True)
+    source = gather(bytes([bool(held)]), group).index(b"\1")
+    # With this budget, boxes are cut and packed.
+    assembly.reshard = lambda *a, **k: moved.append(reshard.reshard(*a, **k, budget_bytes=600))
+    world = group, Link.of(group), [0] * group.size()
+    assembly.assemble(objects, held, source, *world, lambda: None, print)
+    return tensors_of(model, optimizer), moved[0]
 
 
 def bits(tensors: Mapping[str, Tensor]) -> Bits:
@@ -145,17 +173,8 @@ def train(model: nn.Module, num_steps: int = 2) -> torch.optim.Optimizer:
 
 
 def distribute_like(full: Tensor, like: DTensor) -> DTensor:
-    grid = chunk_tables._Maps().grid(
-        tuple(full.shape),
-        [chunk_tables._placement("grad", p) for p in like.placements],
-        [
-            chunk_tables._Mesh(
-                tuple(like.device_mesh.shape), tuple(like.device_mesh.mesh.reshape(-1).tolist())
-            )
-        ],
-    )
     local = full
-    for dim, spans in enumerate(grid.spans_of(dist.get_rank())):
+    for dim, spans in enumerate(entry_of("grad", like, "parameters").spans):
         local = torch.cat(
             [local.narrow(dim, a, b - a) for a, b in spans] or [local.narrow(dim, 0, 0)], dim
         )
@@ -185,28 +204,22 @@ def change(
     """
     build, sizes, members = old
     rank = join(directory, "old", members, process)
-    before, tables, held, old_state = None, b"", {}, {}
+    before, held, old_state = None, {}, {}
     if rank is not None:
         model = build(1, *sizes)
-        state = tensors_of(model, train(model))
+        state = tensors_of(model, optimizer := train(model))
         before = bits(state)
-        tables = exchange(state)
-        parts = {name: local_of(tensor).clone() for name, tensor in state.items()}
+        part = read_part(model, optimizer, sizes[0] if build is stages else 1)
         told: list[Any] = [None] * len(members)
-        dist.all_gather_object(told, parts)
+        dist.all_gather_object(told, part)
         copies = {dead: told[dead] for dead, keeper in keepers.items() if keeper == rank}
-        held, old_state = {rank: dict(state), **copies}, state
+        held, old_state = {rank: part, **copies}, state
         snapshot = {name: local_of(tensor).clone() for name, tensor in state.items()}
     build, sizes, members = new
     rank = join(directory, "new", members, process)
     if rank is None:
         return before, None
-    tables = max(gather(tables, None))  # new ranks have none
-    model = build(2, *sizes)
-    optimizer = torch.optim.AdamW(model.parameters())
-    make_states(model.named_parameters(), "adam", optimizer, layouts_of(tables))
-    state = tensors_of(model, optimizer)
-    reshard.reshard(layouts_of(tables), held, state, budget_bytes=600)  # boxes are cut and packed
+    state, _ = fill(build(2, *sizes), held)
     for name, tensor in old_state.items():  # the old state is as it was
         assert torch.equal(local_of(tensor), snapshot[name]), name
     return before, bits(state)
@@ -346,10 +359,9 @@ def tied(rank: int) -> None:
     optimizer = train(model)
     state = tensors_of(model, optimizer)
     assert "head.weight" in state and "head.weight/step of adam" not in state
-    tables = exchange(state)
-    assert set(layouts_of(tables).tensors) == {f"embed.weight{k}" for k in KEYS}
-    other = tensors_of(model, optimizer)
-    moved = reshard.reshard(layouts_of(tables), {} if rank else {0: dict(state)}, other)
+    part = read_part(model, optimizer)
+    assert len(part.tensors) == len(KEYS) and not any("head" in name for name in part.tensors)
+    state, moved = fill(model, {} if rank else {0: part})
     once = sum(t.nbytes for name, t in state.items() if name != "head.weight")
     assert (moved.sent_bytes, moved.received_bytes) == ((once, 0) if rank == 0 else (0, once))
     dist.broadcast(full := model.embed.weight.detach().clone(), 0)
@@ -358,11 +370,8 @@ def tied(rank: int) -> None:
     stage = nn.ModuleDict({"head": nn.Linear(8, 50, bias=False)} if rank else {})
     if not rank:
         stage["embed"] = nn.Embedding(50, 8)
-    fresh = torch.optim.AdamW(stage.parameters())
-    make_states(stage.named_parameters(), "adam", fresh, layouts_of(tables))
-    split = tensors_of(stage, fresh)
+    split, _ = fill(stage, {} if rank else {0: part})
     assert set(split) == {f"{('embed', 'head')[rank]}.weight{k}" for k in KEYS}
-    reshard.reshard(layouts_of(tables), {} if rank else {0: dict(state)}, split)
     for key in KEYS:
         got = split[f"{('embed', 'head')[rank]}.weight{key}"]
         assert torch.equal(got, state[f"embed.weight{key}"])
@@ -421,13 +430,13 @@ def kinds(rank: int, budget_bytes: int) -> None:
     full = {name: its for name, its in odd(3).items() if its.numel() <= 5 * budget_bytes}
     mesh = init_device_mesh("cpu", (3,))
     for old in (full, sharded(full, mesh)):
-        tables = exchange(old)
+        layouts = layouts_of(old)
         for new in (
             {name: torch.zeros_like(t) for name, t in full.items()},  # strides kept
             sharded({name: torch.zeros_like(t) for name, t in full.items()}, mesh),
         ):
             held = {} if rank == 2 and old is full else {rank: dict(old)}
-            reshard.reshard(layouts_of(tables), held, new, budget_bytes=budget_bytes)
+            move(layouts, held, new, budget_bytes=budget_bytes)
             assert bits(new) == bits(full)
 
 
@@ -446,7 +455,7 @@ def converted(rank: int) -> None:
         "w": distribute_tensor(torch.zeros(10, 4), mesh, [Shard(1)], src_data_rank=None),
         "c": torch.zeros(7, dtype=torch.int32),
     }
-    moved = reshard.reshard(layouts_of(exchange(old)), {rank: dict(old)}, new)
+    moved = move(layouts_of(old), {rank: dict(old)}, new)
     assert moved.received_bytes < 10 * 4 * 2 + 7 * 8  # as it was, and not as it is
     assert torch.equal(new["w"].full_tensor(), full["w"].float())
     assert torch.equal(new["c"], torch.arange(7, dtype=torch.int32))
@@ -459,11 +468,11 @@ def test_another_dtype_is_converted_at_the_receiver(tmp_path) -> None:
 def nothing(rank: int) -> None:
     mesh = init_device_mesh("cpu", (3,))
     state = sharded(odd(1), mesh)
-    tables = exchange(state)
-    moved = reshard.reshard(layouts_of(tables), {rank: dict(state)}, state)
+    layouts = layouts_of(state)
+    moved = move(layouts, {rank: dict(state)}, state)
     assert moved[:3] == (0, 0, 0)
     other = sharded(odd(2), mesh)
-    moved = reshard.reshard(layouts_of(tables), {rank: dict(state)}, other)
+    moved = move(layouts, {rank: dict(state)}, other)
     assert moved.sent_bytes == moved.received_bytes == 0 < moved.copied_bytes
     assert bits(other) == bits(state)
 
@@ -483,7 +492,7 @@ def in_place(rank: int, fails: bool) -> None:
     memory = torch.arange(60.0) + 100 * rank
     half = {"w": DTensor.from_local(memory[:30], init_device_mesh("cpu", (2,)), [Shard(0)])}
     before, old_bits = bits(half), memory.clone()
-    tables = exchange(half)
+    layouts = layouts_of(half)
     new = {"w": memory}
 
     def progress() -> None:
@@ -491,7 +500,7 @@ def in_place(rank: int, fails: bool) -> None:
             raise InterruptedError
 
     try:
-        reshard.reshard(layouts_of(tables), {rank: dict(half)}, new, link=with_progress(progress))
+        move(layouts, {rank: dict(half)}, new, link=with_progress(progress))
     except (InterruptedError, RuntimeError):
         assert fails and torch.equal(memory, old_bits)
     else:
@@ -513,8 +522,8 @@ def in_a_group(rank: int) -> None:
     full = {"w": torch.arange(50.0).reshape(10, 5)}
     old = sharded(full, mesh)
     new = {"w": torch.zeros(10, 5)}
-    reshard.reshard(
-        layouts_of(exchange(old, group)),
+    move(
+        layouts_of(old, group),
         {members.index(rank): dict(old)},
         new,
         group,
@@ -527,7 +536,7 @@ def test_in_a_group_of_some_ranks(tmp_path) -> None:
     run_ranks(tmp_path, 4, in_a_group)
 
 
-# ---------------------------------------------------------------- tables
+# ---------------------------------------------------------------- entries
 
 
 def described(rank: int) -> None:
@@ -538,7 +547,7 @@ def described(rank: int) -> None:
             for second in (Replicate(), Shard(0), Shard(1)):
                 full = torch.arange(size * 4.0).reshape(size, 4)
                 tensor = distribute_tensor(full, mesh, [first, second], src_data_rank=None)
-                grid = layouts_of(exchange({"w": tensor})).tensors["w"].grid
+                grid = layouts_of({"w": tensor}).tensors["w"].grid
                 check_spans(full, tensor, grid.spans_of(rank))
                 shape, offset = compute_local_shape_and_global_offset(
                     tensor.shape, mesh, tensor.placements
@@ -548,6 +557,8 @@ def described(rank: int) -> None:
                     for d, spans in enumerate(grid.spans_of(rank))
                     if spans
                 )
+    with pytest.raises(ConfigError, match=r"w is placed as P\(sum\): only Shard and Replicate"):
+        entry_of("w", DTensor.from_local(torch.ones(3), mesh["a"], [Partial()]), "parameters")
     for size in (5, 6, 7, 13):
         model = parallelize_module(
             nn.Sequential(nn.Linear(3, size)), mesh["b"], {"0": ColwiseParallel()}
@@ -558,11 +569,12 @@ def described(rank: int) -> None:
         fully_shard(model, mesh=mesh["a"])
         tensor = model[0].weight
         assert "_StridedShard" in str(type(tensor.placements[0]))
-        grid = layouts_of(exchange({"w": tensor})).tensors["w"].grid
+        grid = layouts_of({"w": tensor}).tensors["w"].grid
         check_spans(full, tensor, grid.spans_of(rank))
 
 
 def check_spans(full: Tensor, tensor: Tensor, all_spans: Any) -> None:
+    assert entry_of("w", tensor, "parameters").spans == all_spans or not local_of(tensor).numel()
     for dim, spans in enumerate(all_spans):
         rows = [full.narrow(dim, a, b - a) for a, b in spans] or [full.narrow(dim, 0, 0)]
         full = torch.cat(rows, dim)
@@ -570,7 +582,7 @@ def check_spans(full: Tensor, tensor: Tensor, all_spans: Any) -> None:
     assert torch.equal(full, local) or full.numel() == local.numel() == 0
 
 
-def test_tables_say_what_dtensor_does(tmp_path) -> None:
+def test_entries_say_what_dtensor_does(tmp_path) -> None:
     run_ranks(tmp_path, 6, described)
 
 
@@ -583,17 +595,15 @@ def refused(rank: int, case: str) -> str:
     old: dict[str, Tensor] = {"a.w": zeros, "b.w": distribute_tensor(zeros, mesh, [Shard(0)])}
     new = {name: torch.ones(6, 2) for name in old}
     held = {rank: dict(old)}
-    tables = exchange(old)
+    layouts = layouts_of(old)
     if case == "names":
         new["c.w"] = new.pop("a.w")
     elif case == "shape" or (case == "shapes differ" and rank):
         new["a.w"] = torch.ones(6, 3)
-    elif case == "partial" and rank:
-        new["a.w"] = DTensor.from_local(zeros, mesh, [Partial()])
     elif case == "missing" and rank:
         held = {}
     try:
-        reshard.reshard(layouts_of(tables), held, new)
+        move(layouts, held, new)
     except (ConfigError, CheckpointMissing, CheckpointCorrupt) as error:
         assert torch.equal(old["a.w"], zeros)
         return f"{type(error).__name__}: {error}"
@@ -617,29 +627,11 @@ def refused(rank: int, case: str) -> str:
             "ConfigError: a.w is float32 of shape (6, 2) on some ranks and float32 "
             "of shape (6, 3) on others",
         ),
-        (
-            "partial",
-            "ConfigError: rank 1: a.w is placed as P(sum): only Shard and Replicate can be kept",
-        ),
         ("missing", "CheckpointMissing: no remaining rank has b.w[3:6, 0:2], which rank 0 needs"),
     ],
 )
 def test_what_cannot_be_is_said_on_every_rank(tmp_path, case, expected) -> None:
     assert run_ranks(tmp_path, 2, refused, case) == [expected] * 2
-
-
-def bad_tables() -> list[bytes]:
-    table = chunk_tables._Tables(
-        [chunk_tables._Table([chunk_tables._Tensor("w", (4,), "float33")], [], {})], [[]], [(0, 0)]
-    )
-    good = msgspec.msgpack.encode(table)
-    return [b"", b"\x00", good[:-1], good]
-
-
-def test_tables_that_cannot_be_read_are_corrupt() -> None:
-    for data in bad_tables():
-        with pytest.raises(CheckpointCorrupt):
-            layouts_of(data)
 
 
 # ---------------------------------------------------------------- in the middle
@@ -656,9 +648,9 @@ def bounded(rank: int) -> int:
     new: dict[str, Tensor] = {
         str(i): DTensor.from_local(torch.ones(num, 1), mesh, [Shard(1)]) for i in range(4)
     }
-    tables = exchange(old)
+    layouts = layouts_of(old)
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    moved = reshard.reshard(layouts_of(tables), {rank: dict(old)}, new, budget_bytes=8 << 20)
+    moved = move(layouts, {rank: dict(old)}, new, budget_bytes=8 << 20)
     grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
     assert moved.received_bytes == 4 * num // 2 * 4
     for name, tensor in new.items():
@@ -687,7 +679,7 @@ def one_part_at_a_time(rank: int) -> float:
         counts.append(sum(filled) + sum(not its.expired() for its in olds))
 
     held, link = {rank: old}, with_progress(count)
-    reshard.reshard(layouts_of(exchange(old)), held, new, budget_bytes=2 << 20, link=link)
+    move(layouts_of(old), held, new, budget_bytes=2 << 20, link=link)
     assert all((local_of(its) == int(name)).all() for name, its in new.items())
     assert all(its.expired() for its in olds)
     return max(counts) / num
@@ -704,7 +696,7 @@ def dies(rank: int) -> tuple[bool, str]:
     old = sharded(full, mesh)
     snapshot = {name: local_of(t).clone() for name, t in old.items()}
     new = {name: torch.zeros_like(t) for name, t in full.items()}
-    tables = exchange(old)
+    layouts = layouts_of(old)
     count = 0
 
     def progress() -> None:
@@ -714,8 +706,8 @@ def dies(rank: int) -> tuple[bool, str]:
             os.kill(os.getpid(), signal.SIGKILL)
 
     try:
-        reshard.reshard(
-            layouts_of(tables),
+        move(
+            layouts,
             {rank: dict(old)},
             new,
             budget_bytes=1 << 20,

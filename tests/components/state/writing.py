@@ -1,21 +1,33 @@
-"""Runs the loop of the writer process in a thread, for tests of the state without an agent, and
-lists the checkpoints on disk."""
+"""Runs the loop of the writer process in a thread, for tests of the state without an agent. Also
+makes parts, and lists the checkpoints on disk."""
 
 from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from resilient.protocol.node_memory import NodeMemory
+from resilient.state.manifest import Manifest, Metadata, Placement, entry_of
+from resilient.state.parts import Part, as_part
 from resilient.state.places.checkpoint_files import step_dir, steps_in
 from resilient.state.places.checkpoint_reader import problem_of
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
+from resilient.state.snapshot import StateSnapshot
 from resilient_run.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
+
+
+def part_of(step: int, tensors: Mapping[str, Tensor], shard: int = 0, **objects: Any) -> Part:
+    """Return a part with these tensors or DTensors as its parameters."""
+    entries = {name: entry_of(name, its, "parameters") for name, its in tensors.items()}
+    snapshot = StateSnapshot(step, Metadata(objects), dict(tensors), entries=entries)
+    return as_part(snapshot, Manifest(placement=Placement(shard=shard, is_leading=not shard)))
 
 
 class Found(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import warnings
-from pathlib import Path
 
 import pytest
 import torch
@@ -39,9 +38,9 @@ def test_dtensors(default_group: None) -> None:
     new = tensors.with_local_tensor(sharded, plain)
     assert isinstance(new, DTensor) and new.placements == sharded.placements
     assert tensors.local_tensor(new) is plain
-    assert tensors.strided_split_factor(_StridedShard(0, split_factor=2)) == 2
-    assert tensors.strided_split_factor(Shard(0)) is None
-    assert tensors.strided_split_factor(Replicate()) is None
+    assert tensors.split_factor_of(_StridedShard(0, split_factor=2)) == 2
+    assert tensors.split_factor_of(Shard(0)) == 1
+    assert tensors.split_factor_of(Replicate()) is None
 
 
 def test_storage_uses_include_those_of_autograd() -> None:
@@ -55,25 +54,6 @@ def test_storage_uses_include_those_of_autograd() -> None:
     assert tensors.num_storage_uses(flat) > before
     del product
     assert tensors.num_storage_uses(flat) == before
-
-
-def test_the_bytes_of_a_tensor_in_a_checkpoint(tmp_path: Path) -> None:
-    import torch.distributed.checkpoint as dcp
-
-    tensor = torch.arange(1000, dtype=torch.float64)
-    found = []
-
-    class Writer(dcp.FileSystemWriter):
-        def finish(self, metadata, results):  # type: ignore[no-untyped-def]
-            found.extend(part for several in results for part in several)
-            super().finish(metadata, results)
-
-    dcp.save({"x": tensor, "y": tensor[:3].clone()}, storage_writer=Writer(tmp_path), no_dist=True)
-    reader = dcp.FileSystemReader(tmp_path)
-    archive = next(part.storage_data for part in found if part.index.fqn == "x")
-    with open(tmp_path / archive.relative_path, "rb") as file:
-        file.seek(tensors.offset_in_file(reader, file, archive))
-        assert file.read(tensor.nbytes) == tensor.numpy().tobytes()
 
 
 def test_buffers() -> None:

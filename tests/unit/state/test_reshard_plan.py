@@ -9,18 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from resilient.state.boxes import Box, Even, cut, size_of, within
 from resilient.state.moving import reshard_plan
-from resilient.state.moving.reshard_plan import (
-    Box,
-    Edges,
-    Even,
-    Grid,
-    Holders,
-    TensorLayout,
-    World,
-    size_of,
-    within,
-)
+from resilient.state.moving.reshard_plan import Edges, Grid, Holders, TensorLayout, World
 from tests.support.forms import both_forms, examples
 
 # ---------------------------------------------------------------- carrying a plan out on dicts
@@ -321,7 +312,7 @@ def test_metadata_of_more_elements_than_fit_in_32_bits() -> None:
         boxes = [t.box for t in plan.receives] + [copy.box for copy in plan.copies]
         (wanted,) = (new["w"].grid.box(cell) for cell in new["w"].grid.holders.cells_of(rank))
         assert sum(map(size_of, boxes)) == size_of(wanted)
-    pieces = list(reshard_plan.cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20))
+    pieces = list(cut(((0, 1 << 8), (0, 1 << 14)), 1 << 20))
     assert sum(map(size_of, pieces)) == 1 << 22 and max(map(size_of, pieces)) <= 1 << 20
 
 
@@ -339,7 +330,7 @@ def test_metadata_of_more_elements_than_fit_in_32_bits() -> None:
 def test_cut_covers_a_box_in_order(box: Box, most: int) -> None:
     if not size_of(box):
         return
-    pieces = list(reshard_plan.cut(box, most))
+    pieces = list(cut(box, most))
     assert all(0 < size_of(piece) <= most for piece in pieces)
     assert [p for piece in pieces for p in points(piece)] == points(box)
 

@@ -29,10 +29,10 @@ import torch
 
 from resilient.state.places import checkpoint_reader, checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.snapshot import StateSnapshot
-from resilient_run.checkpoints.upload import MANIFEST, Storage
+from resilient_run.checkpoints.upload import INDEX, Storage
 from resilient_run.commands import tools
 from resilient_run.report.journal import find_journal, read_journal
+from tests.components.state.writing import part_of
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate
 from tests.support.forms import NUM_KILLS, slow
@@ -109,8 +109,8 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def save(directory: Path, step: int) -> None:
     """Write a checkpoint, as a job with one rank does."""
     checkpoint_writer.write_record(directory, step, 0, b"generators")
-    snapshot = StateSnapshot(step, {}, parameters={"weight": torch.full((100, 100), float(step))})
-    checkpoint_writer.save(DiskRequest(str(directory)), snapshot)
+    part = part_of(step, {"weight": torch.full((100, 100), float(step))})
+    checkpoint_writer.save(DiskRequest(str(directory)), part)
     checkpoint_writer.prune(directory, 2)
 
 
@@ -119,7 +119,7 @@ def downloaded_step(url: str, directory: Path) -> int | None:
     Storage(url, KEEP).download(directory)
     step = checkpoint_reader.newest_complete(directory)
     if step is not None:
-        snapshot = checkpoint_reader.load(directory, step)
+        snapshot = checkpoint_reader.load(directory, step).snapshot()
         assert torch.equal(snapshot.parameters["weight"], torch.full((100, 100), float(step)))
     return step
 
@@ -235,18 +235,18 @@ def test_damaged_copies_are_skipped(tmp_path: Path, capsys: pytest.CaptureFixtur
         copies.append(Path(storage.copies()[0][1]))
         shutil.copytree(copies[-1], tmp_path / "all" / copies[-1].name)
     copies = [tmp_path / "all" / copy.name for copy in copies]
-    data = bytearray((copies[1] / "__0_0.distcp").read_bytes())
+    data = bytearray((copies[1] / "shard-00000.safetensors").read_bytes())
     data[-1] ^= 1
-    (copies[1] / "__0_0.distcp").write_bytes(data)
-    (copies[2] / "tensors.json").unlink()
-    manifest = json.loads((copies[3] / MANIFEST).read_bytes())
-    manifest["files"]["../../outside"] = [1, 0]
-    (copies[3] / MANIFEST).write_text(json.dumps(manifest))
+    (copies[1] / "shard-00000.safetensors").write_bytes(data)
+    (copies[2] / "shard-00000.json").unlink()
+    index = json.loads((copies[3] / INDEX).read_bytes())
+    index["files"]["../../outside"] = [1, 0]
+    (copies[3] / INDEX).write_text(json.dumps(index))
     (copies[3].parent / "outside").write_text("x")
     assert downloaded_step(f"file://{tmp_path}/all", tmp_path / "empty") == 1
     said = capsys.readouterr().out
     assert "names a file outside the checkpoint: '../../outside'" in said
-    assert "__0_0.distcp is damaged" in said and "tensors.json" in said
+    assert "shard-00000.safetensors is damaged" in said and "shard-00000.json" in said
     assert sorted(os.listdir(tmp_path)) == ["all", "disk", "empty", "storage"]
 
 
@@ -255,7 +255,7 @@ def test_a_damaged_copy_does_not_displace_an_intact_one(tmp_path: Path) -> None:
     for step in (1, 2):
         save(tmp_path / "disk", step)
         storage.upload(tmp_path / "disk")
-    (Path(storage.copies()[0][1]) / "__0_0.distcp").write_bytes(b"damaged")
+    (Path(storage.copies()[0][1]) / "shard-00000.safetensors").write_bytes(b"damaged")
     assert downloaded_step(storage.url, tmp_path / "empty") == 1
     save(tmp_path / "empty", 3)
     storage.upload(tmp_path / "empty")
@@ -269,7 +269,7 @@ def test_a_job_on_an_empty_disk_continues(
     disk, storage = tmp_path / "disk", tmp_path / "storage"
     options = (f"--checkpoint-dir={disk}", f"--checkpoint-copy-to=file://{storage}")
     job = launch(*options, "--checkpoint-every=3", arguments=("--gate", "5"), num_ranks=2)
-    job.wait_until(lambda: list(storage.glob(f"step-*/{MANIFEST}")), "an upload during the job")
+    job.wait_until(lambda: list(storage.glob(f"step-*/{INDEX}")), "an upload during the job")
     job.signal(signal.SIGKILL)
     job.wait()
     job.assert_nothing_left()
@@ -280,7 +280,7 @@ def test_a_job_on_an_empty_disk_continues(
     assert "downloading step 3 from file://" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     step, copy = Storage(f"file://{storage}", KEEP).copies()[0]
-    assert step == 20 and Path(copy, MANIFEST).exists(), "the job waits for its last upload"
+    assert step == 20 and Path(copy, INDEX).exists(), "the job waits for its last upload"
 
 
 @pytest.mark.slow

@@ -428,12 +428,12 @@ def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
     job = alone(launcher, tmp_path / "first", mesh, SHARDED, *disk, STEPS="6")
     assert job.wait() == 0, job.stderr
     newest = sorted((tmp_path / "disk").glob("step-*"))[-1]
-    data = next((newest / "shard-00001").glob("*.distcp"))
+    data = newest / "shard-00001.safetensors"
     data.write_bytes(data.read_bytes()[:-9] + b"\0" * 9)
     again = alone(launcher, tmp_path / "second", mesh, SHARDED, *disk)
     assert again.wait() == 0, again.stderr
     told = again.stderr + again.stdout
-    assert f"checkpoint {newest.name} is skipped: shard-00001/" in told, told
+    assert f"checkpoint {newest.name} is skipped: shard-00001.safetensors" in told, told
     begun = min(losses_of(tmp_path / "second"))
     assert 0 < begun < int(newest.name.split("-")[1])
     compare(tmp_path / "second", whole(SHARDED, mesh), exactly=True, num_untold=begun)

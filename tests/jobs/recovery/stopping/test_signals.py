@@ -57,12 +57,13 @@ def assert_same_end(job: SignalledJob, expected: Path) -> None:
             is_equal = torch.equal if isinstance(value, torch.Tensor) else lambda a, b: a == b
             assert is_equal(got[name], value), f"rank {rank}: {name}{job.seen()}"
         shard = rank if job.variant == "fsdp" else 0
-        saved = checkpoint_reader.load(job.checkpoints, NUM_STEPS, shard)
+        saved = checkpoint_reader.load(job.checkpoints, NUM_STEPS, shard).snapshot()
         assert checkpoint_reader.load_record(job.checkpoints, NUM_STEPS, rank), job.seen()
-        tensors = {
-            "." + name.replace("model.module.", "net.").replace("model.", "net."): tensor
-            for name, tensor in (saved.parameters | saved.states).items()
-        }
+        tensors = {name.replace("model.", ".net."): its for name, its in saved.parameters.items()}
+        for name, tensor in saved.states.items():  # torch numbers the parameters
+            parameter = saved.entries[name].parameter
+            number = saved.metadata.optimizers["optimizer"].parameters.index(parameter)
+            tensors["." + name.replace(parameter, str(number))] = tensor
         names = [name for name in right if name.endswith(("weight", "bias")) or ".state." in name]
         torch.testing.assert_close(tensors, {name: right[name] for name in names}, rtol=0, atol=0)
 

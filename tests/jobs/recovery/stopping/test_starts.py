@@ -13,7 +13,13 @@ import pytest
 import torch
 
 from resilient.state.places import checkpoint_reader
-from resilient.state.places.checkpoint_files import DATA, INDEX, MANIFEST, step_dir, steps_in
+from resilient.state.places.checkpoint_files import (
+    DATA,
+    INDEX,
+    record_name,
+    step_dir,
+    steps_in,
+)
 from tests.jobs.recovery.harness import (
     Launch,
     Run,
@@ -160,7 +166,7 @@ def test_a_job_never_discards_a_training_by_itself(start, tmp_path):
     older, newer = (step_dir(start.directory, step) for step in (3, 6))
     shutil.copytree(older, tmp_path / "intact")
     flip_weight(newer)
-    (older / "rank-00001.bin").write_bytes((older / "rank-00000.bin").read_bytes())
+    (older / record_name(1)).write_bytes((older / record_name(0)).read_bytes())
     before = start.files()
     run = start({}, code=2)
     assert lines_with("no checkpoint can be used (tried: step 3, 6)", run), run.text()
@@ -178,9 +184,9 @@ def test_an_error_of_the_storage_is_not_damage(start):
     """Reading /proc/self/mem at its beginning gives the error EIO."""
     start({"stop_at": 3}, code=75)
     start({"stop_at": 6}, code=75)
-    manifest = step_dir(start.directory, 6) / MANIFEST
-    manifest.unlink()
-    manifest.symlink_to("/proc/self/mem")
+    index = step_dir(start.directory, 6) / INDEX
+    index.unlink()
+    index.symlink_to("/proc/self/mem")
     before = start.files()
     run = start({}, code=74)
     assert lines_with("Input/output error", run) and start.files() == before, run.text()
@@ -212,7 +218,7 @@ def test_each_byte_of_a_checkpoint_is_read_once(start):
         return torch.tensor([int((run.out / f"read-{rank}").read_text()) for rank in range(2)])
 
     usual = bytes_read(start({"width": 1024, "stop_at": 2}, code=75))
-    sizes = [path.stat().st_size for path in sorted(start.directory.rglob(DATA))]
+    sizes = [path.stat().st_size for path in sorted(start.directory.glob("*/*.safetensors"))]
     assert sum(sizes) > 12 << 20
     more = bytes_read(start({"width": 1024, "stop_at": 3}, code=75)) - usual
     assert more.tolist() == pytest.approx([*sizes, 0][:2], abs=1 << 20)
@@ -334,9 +340,7 @@ def test_a_checkpoint_has_the_sections_that_all_ranks_have_completed(launcher, t
     run = launcher(*options, script, "go on")
     assert run.wait() == 0, run.stderr
     assert sorted(run.stdout.splitlines()) == ["0.125 a0 c0 d0", "0.125 a1 c1 d1"]
-    assert checkpoint_reader.load(directory, 6).parameters["model.bias"] < -1, (
-        "not the last weights"
-    )
+    assert checkpoint_reader.load(directory, 6).tensors["model.bias"] < -1, "not the last weights"
 
 
 REWRITTEN_SCRIPT = """
@@ -373,8 +377,10 @@ def test_a_checkpoint_is_written_again_after_a_section_of_its_step(launcher, tmp
         lambda: [*checkpoint_reader.complete_versions(directory)] == [(5, 1)], "it", run._seen
     )
     for shard in range(2):
-        (group,), *_ = checkpoint_reader.load(directory, 5, shard).tree["optimizer"][0]
-        assert group["lr"] == 0.5
+        (group,) = (
+            checkpoint_reader.load(directory, 5, shard).metadata.optimizers["optimizer"].groups
+        )
+        assert group.hyperparameters["lr"] == 0.5
 
 
 # ---------------------------------------------------------------- the code after the training
@@ -415,9 +421,9 @@ def test_the_last_checkpoint_has_the_last_step_whatever_the_script_does_next(lau
     for ending, step, weight, momentum in [("loads", 2, -2.5, 1.5), ("writes", 4, -6.125, 1.875)]:
         run = launcher("--standalone", f"--checkpoint-dir={directory}", script, ending)
         assert run.wait() == 0, run.stderr
-        saved = checkpoint_reader.load(directory, step)
+        saved = checkpoint_reader.load(directory, step).snapshot()
         assert saved.parameters["model.weight"] == weight
-        assert saved.states["optimizer.state.0.momentum_buffer"] == momentum
+        assert saved.states["optimizer.state.model.weight.momentum_buffer"] == momentum
     assert "head is new; of_head is new" in run.stderr, run.stderr
 
 

@@ -1,0 +1,234 @@
+"""Describes the state of a rank, in the same way for every job and for every place.
+
+**A tensor has one name and one `Entry`.** The name is that of its protected object, and a path:
+
+    model.fc.weight                            a parameter or a buffer
+    optimizer.state.model.fc.weight.exp_avg    the optimizer state of this parameter
+
+The entry is made where the tensor is read, while its device mesh still exists. Everything that
+stores, sends or reshards the tensor uses this entry. With DDP, no entry has a mesh axis, so each
+box is a whole tensor.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from math import prod
+from typing import Annotated, Any, Literal, TypeAlias
+
+import torch
+from msgspec import Meta, Struct
+from torch import Tensor
+
+from resilient.errors import ConfigError
+from resilient.protocol.model import StateCopy
+from resilient.state.boxes import MeshAxis, Span, spans_of
+from resilient.state.encoding import Node, dtype_name, dtype_of
+from resilient.torch_private.tensors import is_dtensor, local_tensor, split_factor_of
+
+Mesh: TypeAlias = tuple[int, int, int]
+"""Sizes of the axes (pp, dp, tp). A job without a mesh has all ranks on the axis dp."""
+
+Shape = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**63 - 1)], ...], Meta(max_length=1000)]
+"""The length is limited, because the product of a million large numbers would take minutes."""
+
+Kind: TypeAlias = Literal["parameters", "buffers", "states", "others"]
+"""The attribute of a `StateSnapshot` that has a tensor."""
+
+
+class Scope(Enum):
+    """The ranks whose copy of a box can replace that of another rank."""
+
+    SHARED = "shared"  # all copies are equal, as those of a parameter
+    ANY = "any"  # they may differ, but any of them serves, as with the statistics of BatchNorm
+    OWN = "own"  # nothing says which elements the tensor has, so it belongs to its shard
+
+
+class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
+    """The description of one tensor of a rank.
+
+    Attributes:
+        shape: that of the whole tensor.
+        local_shape: that of the elements which the rank has.
+        axes: the mesh axes that divide the tensor. They determine its `spans`, and so its boxes.
+        device: the type of the device on which the tensor was used.
+        parameter: for optimizer state, the name of its parameter, if it has one.
+        is_like_parameter: the tensor is divided like this parameter, on every mesh.
+    """
+
+    kind: Kind
+    dtype: str
+    shape: Shape
+    local_shape: Shape
+    scope: Scope
+    axes: tuple[MeshAxis, ...] = ()
+    device: str = "cpu"
+    parameter: str = ""
+    is_like_parameter: bool = False
+
+    @property
+    def spans(self) -> tuple[tuple[Span, ...], ...]:
+        """For each dim, the spans of the whole tensor that the rank has. Each combination of them
+        is one of its boxes."""
+        return spans_of(self.shape, self.axes)
+
+    @property
+    def num_bytes(self) -> int:
+        """The size of the local tensor."""
+        return prod(self.local_shape) * dtype_of(self.dtype).itemsize
+
+    def empty(self) -> Tensor:
+        """Return uninitialised host memory for the local tensor."""
+        return torch.empty(self.local_shape, dtype=dtype_of(self.dtype), device="cpu")
+
+    def is_consistent(self) -> bool:
+        """Return whether the boxes fill the local tensor. An empty one may have any shape."""
+        expected = tuple(sum(stop - start for start, stop in spans) for spans in self.spans)
+        return expected == self.local_shape or (0 in expected and 0 in self.local_shape)
+
+
+def entry_of(name: str, tensor: Tensor, kind: Kind, scope: Scope = Scope.SHARED) -> Entry:
+    """Describe a plain tensor, or a DTensor whose mesh still exists.
+
+    Raises:
+        ConfigError: the local part of a DTensor does not consist of boxes of the whole tensor.
+    """
+    local, axes = local_tensor(tensor), _axes_of(name, tensor) if is_dtensor(tensor) else ()
+    shapes = (*tensor.shape,), (*local.shape,)
+    entry = Entry(kind, dtype_name(local.dtype), *shapes, scope, axes, local.device.type)
+    if local is not tensor and not entry.is_consistent():
+        raise ConfigError(
+            f"{name} has a local tensor of shape {entry.local_shape}, which does not fit its "
+            f"placements and its whole shape {entry.shape}: it cannot be resharded"
+        )
+    return entry
+
+
+def _axes_of(name: str, tensor: Any) -> tuple[MeshAxis, ...]:
+    mesh, axes = tensor.device_mesh, []
+    if (positions := mesh.get_coordinate()) is None:
+        return (MeshAxis(0, 1, 1),) if tensor.ndim else ()  # this rank lies beyond the mesh
+    for placement, size, position in zip(tensor.placements, mesh.shape, positions, strict=True):
+        if size == 1 or placement.is_replicate():
+            continue
+        if (factor := split_factor_of(placement)) is None:
+            raise ConfigError(
+                f"{name} is placed as {placement}: only Shard and Replicate can be kept"
+            )
+        axes.append(MeshAxis(placement.dim % tensor.ndim, size, position, factor))
+    return tuple(axes)
+
+
+def with_parameter(name: str, old: str, new: str) -> str:
+    """Return the name of some optimizer state, if its tied parameter `old` is called `new`."""
+    return name.replace(f".state.{old}.", f".state.{new}.", 1)
+
+
+class Division(Enum):
+    """The way in which a generation divides the state into shards."""
+
+    WHOLE = "whole"  # each rank has the whole state, as with DDP
+    BY_RANK = "by rank"  # whole tensors differ between the ranks; see rank_shards.py
+    MESH = "mesh"  # a mesh cuts the tensors, or puts them on different stages
+
+
+class Placement(Struct, frozen=True):
+    """The way in which a generation has divided the state, and the place of one part in it.
+
+    Attributes:
+        sharding_id: see `StateCopy`.
+        generation: the generation that has restored or committed the state.
+        is_leading: this is the first shard of its pipeline stage, or of a job without stages.
+        was_resized: the division is BY_RANK, and the number of ranks has changed at some time.
+        owners: the ranks of each object that only some ranks protect; see owners.py.
+    """
+
+    mesh: Mesh = (1, 1, 1)
+    division: Division = Division.WHOLE
+    sharding_id: int = 0
+    shard: int = 0
+    num_shards: int = 1
+    generation: int = -1
+    is_leading: bool = True
+    was_resized: bool = False
+    owners: dict[str, tuple[int, ...]] = {}
+
+    @property
+    def world_size(self) -> int:
+        return prod(self.mesh)
+
+    @property
+    def has_mesh(self) -> bool:
+        return self.division is Division.MESH
+
+    def state_copy(self, step: int, source: str, num_sections: int = 0) -> StateCopy:
+        """Return the description of this part for the leader."""
+        shard = self.shard, self.num_shards, self.sharding_id
+        return StateCopy(step, source, self.generation, *shard, num_sections)
+
+
+class Manifest(Struct, frozen=True):
+    """The description of one part of the state; see parts.py.
+
+    Attributes:
+        step: the number of committed steps.
+        entries: of all tensors, by name.
+        aliases: for each further name of a tied parameter, its name in `entries`.
+        state_dicts: for each protected module, the name in `entries` for each key of its
+            `state_dict()`. It is empty if the job has no checkpoint directory.
+    """
+
+    step: int = 0
+    placement: Placement = Placement()
+    entries: dict[str, Entry] = {}
+    aliases: dict[str, str] = {}
+    state_dicts: dict[str, dict[str, str]] = {}
+
+
+class ParameterGroup(Struct, frozen=True):
+    """A parameter group of an optimizer, with the names of its parameters."""
+
+    hyperparameters: Node
+    parameters: list[str]
+
+
+class OptimizerMetadata(Struct, frozen=True):
+    """The state of an optimizer, with names in place of its tensors.
+
+    Attributes:
+        was_regrouped: the script has changed the parameters of a group during the training.
+            Otherwise, other parameters mean that it builds another optimizer now.
+        state: that of each parameter, by its name.
+        other_state: a dict of the state that belongs to no parameter.
+    """
+
+    groups: list[ParameterGroup]
+    was_regrouped: bool
+    state: dict[str, Node]
+    other_state: Node
+
+    @property
+    def parameters(self) -> list[str]:
+        """The names of the parameters of all groups."""
+        return [name for group in self.groups for name in group.parameters]
+
+
+class Metadata(Struct, frozen=True):
+    """All values of the state that are not tensors. A `Node` refers to a tensor by its name.
+
+    Attributes:
+        objects: the state of each object that is neither a module nor a plain optimizer. It is
+            None for those that may differ between the ranks, which are in `record` and `fields`.
+        record: the `RankRecord` of the rank that has made the snapshot; see rank_state.py.
+        fields: the values of this rank that are too large for its record.
+    """
+
+    objects: dict[str, Node] = {}
+    optimizers: dict[str, OptimizerMetadata] = {}
+    record: bytes = b""
+    fields: dict[str, Node] = {}
+
+    @property
+    def names(self) -> set[str]:
+        """The names of the objects and of the optimizers."""
+        return {*self.objects, *self.optimizers}

@@ -1,0 +1,244 @@
+"""Builds the part of a rank from old parts that were divided in another way.
+
+This serves a new mesh, and also the change between a job with a mesh and one without. The objects
+first get the tensors that they create only during the training. reshard.py then fills all tensors.
+
+A tensor with the scope OWN does not say which elements it has. So it moves only if all shards have
+the same bits, as with a step counter. Otherwise a buffer begins again, and any other tensor is
+refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+from torch import Tensor
+
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.state.encoding import Node, decode, encode, node_of_tensor, tensor_of_node
+from resilient.state.fingerprint import checksums_of
+from resilient.state.gather import gather_grouped
+from resilient.state.manifest import (
+    Entry,
+    Manifest,
+    Metadata,
+    OptimizerMetadata,
+    Placement,
+    Scope,
+    with_parameter,
+)
+from resilient.state.moving.reshard import first_names, reshard
+from resilient.state.moving.sharding import Layouts, exchange
+from resilient.state.moving.transfer import Link
+from resilient.state.objects.optimizers import OptimizerEntry
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.parts import Part, as_part
+from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
+
+
+class _Undivided(msgspec.Struct, frozen=True, array_like=True):
+    """The state that all ranks take from one part. `others` has results of `node_of_tensor`."""
+
+    step: int
+    placement: Placement
+    metadata: Metadata
+    others: dict[str, Node]
+
+
+class _OwnTensor(NamedTuple):
+    entry: Entry
+    checksum: int
+
+
+class _PartReport(msgspec.Struct, frozen=True, array_like=True):
+    """The facts about a part that its table lacks. They are usually equal in all shards of a stage.
+
+    Attributes:
+        own: the tensors with the scope OWN.
+        cut: the tensors that a mesh axis divides.
+        states: `OptimizerMetadata.state` of each optimizer.
+    """
+
+    own: dict[str, _OwnTensor]
+    cut: dict[str, None]
+    states: dict[str, dict[str, Node]]
+
+
+_Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
+"""Each different report, with the shards that have made it."""
+
+
+def assemble(
+    registry: ProtectedObjects,
+    parts: dict[int, Part],
+    source: int,
+    group: Any,
+    link: Link,
+    nodes: Sequence[int],
+    give_up: Callable[[], None],
+    note: Callable[[str], None],
+) -> StateSnapshot:
+    """Fill the tensors of the objects from the old parts, and return the new state. Collective.
+
+    Args:
+        parts: the old parts that this rank has, by shard. They are taken out.
+        source: the rank that provides everything that cannot be divided, such as the position in
+            the data, schedulers and learning rates.
+        group, nodes, give_up: see `reshard`.
+        note: is called with each line that the user should read.
+
+    Raises:
+        ConfigError: the objects have other names or shapes than before, or nothing says how some
+            tensor is divided.
+        CheckpointCorrupt: the parts contradict each other.
+    """
+    common = _broadcast(parts[min(parts)] if link.rank == source else None, group)
+    metadata = common.metadata
+    registry.check_names(metadata)
+    if common.placement.mesh[0] == 1:  # else the groups have the parameters of only one stage
+        registry.fit_groups(metadata)
+    old = exchange({shard: _placed(its.manifest) for shard, its in parts.items()}, group)
+    found = gather_grouped([(_report_of(its), shard) for shard, its in parts.items()], int, group)
+    reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
+    left_out = _add_own_tensors(old, reports)
+    if left_out and link.rank == 0:
+        note(
+            "these buffers were created or resized after job.protect(), and differ between the "
+            f"ranks, so they cannot be resharded, and begin again: {first_names(left_out)}"
+        )
+    _make_buffers(registry, old, group)
+    for optimizer in registry.optimizers:
+        state = _merged_state(optimizer.name, reports)
+        _make_state(optimizer, replace(metadata.optimizers[optimizer.name], state=state), old)
+    new = registry.read_tensors()
+    new.buffers = {name: its for name, its in new.buffers.items() if name not in left_out}
+    held = {shard: dict(parts.pop(shard).tensors) for shard in list(parts)}
+    target = as_part(new, Manifest(aliases=registry.aliases))
+    reshard(old, held, target, group, nodes=nodes, link=link, give_up=give_up)
+    new.step, new.metadata = common.step, replace(metadata, optimizers=new.metadata.optimizers)
+    new.buffers = {}  # they are in place
+    new.others = {name: tensor_of_node(node) for name, node in common.others.items()}
+    return new
+
+
+def _broadcast(part: Part | None, group: Any) -> _Undivided:
+    """Return the undivided state of the only rank that passes a part. Collective."""
+    own = []
+    if part is not None:
+        manifest = part.manifest
+        others = {name: node_of_tensor(its) for name, its in part.snapshot().others.items()}
+        own = [(encode(_Undivided(manifest.step, manifest.placement, part.metadata, others)), 0)]
+    (data,) = gather_grouped(own, int, group)
+    common: _Undivided = decode(data, _Undivided)
+    return common
+
+
+def _placed(manifest: Manifest) -> Manifest:
+    """Return a manifest with only the tensors whose boxes say where they belong."""
+    entries = manifest.entries.items()
+    placed = {k: its for k, its in entries if its.kind != "others" and its.scope is not Scope.OWN}
+    return replace(manifest, entries=placed)
+
+
+def _report_of(part: Part) -> bytes:
+    entries = part.manifest.entries
+    own = {name: its for name, its in part.tensors.items() if entries[name].scope is Scope.OWN}
+    report = _PartReport(
+        {name: _OwnTensor(entries[name], its) for name, its in sorted(checksums_of(own).items())},
+        dict.fromkeys(name for name, its in entries.items() if its.axes),
+        {name: its.state for name, its in part.metadata.optimizers.items()},
+    )
+    return encode(report)
+
+
+def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
+    """List the tensors with the scope OWN that can move. Return the buffers that cannot.
+
+    Raises:
+        ConfigError: another tensor cannot move.
+    """
+    left_out = []
+    tensors = {name: its for report, _ in reports for name, its in report.own.items()}
+    for name, own in sorted(tensors.items()):
+        having = {shard for report, shards in reports if name in report.own for shard in shards}
+        # Any replica may send a shard. And the state of a parameter needs all of its pieces.
+        if all(
+            report.own.get(name) == own
+            for report, shards in reports
+            if own.entry.parameter in report.cut or not having.isdisjoint(shards)
+        ):
+            old.add_whole(name, own.entry, having)
+        elif own.entry.kind == "buffers":
+            left_out.append(name)
+            old.tensors.pop(name, None)
+        else:
+            raise _refusal(name, any(own.entry.parameter in its.cut for its, _ in reports))
+    return left_out
+
+
+def _refusal(name: str, has_cut_parameter: bool) -> ConfigError:
+    if has_cut_parameter:
+        return ConfigError(
+            f"{name} is a plain tensor that differs between the shards of its parameter, so it "
+            "cannot be resharded: continue on the same mesh, or let the optimizer create a "
+            "DTensor, as torch.zeros_like(parameter) does"
+        )
+    return ConfigError(
+        f"{name} differs between the ranks, so it cannot be resharded: continue with the same "
+        "kind of parallelism"
+    )
+
+
+def _make_buffers(registry: ProtectedObjects, old: Layouts, group: Any) -> None:
+    """Give the modules the buffers that were created or resized after `job.protect`. Collective."""
+    entries = old.entries.items()
+    late = {k: its for k, its in entries if (its.kind, its.scope) == ("buffers", Scope.OWN)}
+    if not late:
+        return
+    present = sorted(late.keys() & registry.read_buffers().keys())
+    of_all = gather_grouped([(encode(present), 0)], int, group)
+    of_other_stages = {name for data in of_all for name in decode(data)}.difference(present)
+    for name, entry in late.items():
+        if name not in of_other_stages:
+            registry.set_buffer(name, on_device(entry.empty(), entry.device))
+
+
+def _merged_state(optimizer: str, reports: _Reports) -> dict[str, Node]:
+    """Return the state that an optimizer has for each parameter on any rank."""
+    merged: dict[str, Node] = {}
+    for report, _ in reports:
+        for name, node in report.states.get(optimizer, {}).items():
+            if node and encode(merged.setdefault(name, node)) != encode(node):
+                raise CheckpointCorrupt(f"the state of {name} in {optimizer} differs between ranks")
+    return merged
+
+
+def _make_state(optimizer: OptimizerEntry, saved: OptimizerMetadata, old: Layouts) -> None:
+    """Give an optimizer its hyperparameters, and the state of the parameters that it has now.
+
+    The tensors are hollow, so only `reshard` may use them.
+    """
+    num_groups = len(optimizer.optimizer.param_groups)
+    if len(saved.groups) != num_groups:
+        raise ConfigError(
+            f"{optimizer.name} has {num_groups} parameter groups, but its saved state has "
+            f"{len(saved.groups)}: create the same groups on every rank. If a pipeline stage has "
+            "no parameters for a group, leave the group empty"
+        )
+    old_names = {name: old.aliases.get(name, name) for name in optimizer.names}
+    made: Tensors = {}
+
+    def make(parameter: str, name: str, device: str) -> Tensor:
+        entry = replace(old.entries[name], parameter=parameter, device=device)
+        name = with_parameter(name, old_names.get(parameter, ""), parameter)
+        if name not in made:
+            made[name] = optimizer.new_tensor(name, entry)
+            local_of(made[name]).untyped_storage().resize_(0)
+        return made[name]
+
+    state = {name: saved.state[its] for name, its in old_names.items() if its in saved.state}
+    optimizer.write_groups(saved)
+    optimizer.write_state(replace(saved, state=state), make)
