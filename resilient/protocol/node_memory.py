@@ -39,8 +39,8 @@ _RECORD_WORDS = 8  # the fields of a `MemoryCheckpoint`, with a checksum in plac
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
 # each slot. _TO_SEND and _SENT contain numbers of checkpoints.
 _PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(8)
-_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _RECORDS = (
-    _ARRAYS + index * MAX_SLOTS for index in range(6)
+_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
+    _ARRAYS + index * MAX_SLOTS for index in range(8)
 )
 
 
@@ -92,6 +92,13 @@ class MemoryCheckpoint(NamedTuple):
     def version(self) -> tuple[int, int]:
         """The generation and the step, which all shards of a checkpoint have in common."""
         return self.generation, self.step
+
+
+class FrozenPrefix(NamedTuple):
+    """The beginning of a checkpoint, which has its frozen parameters; see `Manifest.frozen_id`."""
+
+    frozen_id: int = 0
+    num_bytes: int = 0
 
 
 class NodeMemory:
@@ -167,6 +174,7 @@ class NodeMemory:
         for slot in set(self._slots()).difference(used, self.submitted()):
             if num_bytes := self.num_reserved_bytes(slot):
                 self.erase(slot)
+                self.set_frozen(slot, FrozenPrefix())
                 start = _HEADER_BYTES + slot * _SLOT_BYTES
                 # Some sandboxes do not support this call.
                 with suppress(OSError), mmap.mmap(self.fd, num_bytes, offset=start) as data:
@@ -183,6 +191,26 @@ class NodeMemory:
         for index, value in enumerate((*checkpoint[1:-1], _checksum(checkpoint)), start + 1):
             self._words[index] = value
         self._words[start] = checkpoint.number
+
+    def frozen(self, slot: int) -> FrozenPrefix:
+        """Return the frozen parameters that a slot has. They stay when its checkpoint is erased."""
+        frozen_id = self._words[_FROZEN_ID + slot]
+        return FrozenPrefix(frozen_id, self._words[_FROZEN_BYTES + slot] if frozen_id else 0)
+
+    def keep_frozen(self, slot: int, wanted: FrozenPrefix) -> int:
+        """Return the first byte that a new checkpoint with this prefix must write to a slot.
+
+        Other frozen parameters are forgotten, because they will be overwritten.
+        """
+        if self.frozen(slot) != wanted:
+            self.set_frozen(slot, FrozenPrefix())
+        return self.frozen(slot).num_bytes
+
+    def set_frozen(self, slot: int, prefix: FrozenPrefix) -> None:
+        """Record the prefix of a slot, when all of its bytes are there."""
+        self._words[_FROZEN_ID + slot] = 0
+        self._words[_FROZEN_BYTES + slot] = prefix.num_bytes
+        self._words[_FROZEN_ID + slot] = prefix.frozen_id
 
     # ------------------------------------------------------------ other nodes
 

@@ -28,6 +28,11 @@ SELF = Worker("", -1)
 the worker at the other end of the socket, so that no worker can speak for another one."""
 
 
+FROZEN = "-frozen-"
+"""In the name of a file of a checkpoint, this text comes before a digest of its content. Later
+checkpoints may have the same file."""
+
+
 def checkpoint_name(step: int) -> str:
     """Return the name of a checkpoint's directory. Workers create it, and the agent prints it."""
     return f"step-{step:08d}"

@@ -57,3 +57,8 @@ def sample_of(tensor: Tensor) -> Tensor:
 def digest_of(data: bytes) -> int:
     """Return a hash of the bytes that fits into a signed 64-bit integer."""
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
+
+
+def id_of(data: bytes) -> int:
+    """Return a `digest_of` the bytes that is greater than 0, so that 0 can stand for none."""
+    return digest_of(data) % (2**63 - 1) + 1

@@ -54,6 +54,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         device: the type of the device on which the tensor was used.
         parameter: for optimizer state, the name of its parameter, if it has one.
         is_like_parameter: the tensor is divided like this parameter, on every mesh.
+        is_frozen: this is a parameter that is not expected to change; see frozen.py.
     """
 
     kind: Kind
@@ -65,6 +66,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     device: str = "cpu"
     parameter: str = ""
     is_like_parameter: bool = False
+    is_frozen: bool = False
 
     @property
     def spans(self) -> tuple[tuple[Span, ...], ...]:
@@ -176,6 +178,7 @@ class Manifest(Struct, frozen=True):
         aliases: for each further name of a tied parameter, its name in `entries`.
         state_dicts: for each protected module, the name in `entries` for each key of its
             `state_dict()`. It is empty if the job has no checkpoint directory.
+        frozen_id: a digest of the frozen parameters, or 0 if they are not stored apart.
     """
 
     step: int = 0
@@ -183,6 +186,7 @@ class Manifest(Struct, frozen=True):
     entries: dict[str, Entry] = {}
     aliases: dict[str, str] = {}
     state_dicts: dict[str, dict[str, str]] = {}
+    frozen_id: int = 0
 
 
 class ParameterGroup(Struct, frozen=True):

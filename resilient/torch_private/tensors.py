@@ -103,9 +103,45 @@ def unwrapped(module: torch.nn.Module) -> torch.nn.Module:
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         return unwrapped(module.module)
     for name in ("_orig_mod", "_checkpoint_wrapped_module"):
-        if (inner := module._modules.get(name)) is not None:
+        if name in module._modules and (inner := module._modules[name]) is not None:
             return unwrapped(inner)
     return module
+
+
+def submodules(module: nn.Module, path: str = "") -> dict[str, nn.Module]:
+    """Return `named_modules()`, with the paths that the modules would have without wrappers.
+
+    So a path does not depend on DDP, `torch.compile` or activation checkpointing, just like those
+    of `torch.distributed.checkpoint.state_dict`. The path of a wrapper ends with its class.
+    """
+    paths = _bare_paths(module, path)
+    return {paths.get(raw, raw): its for raw, its in module.named_modules()}
+
+
+def parameters_in(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    """Yield each parameter under all of its names, with the paths of `submodules`."""
+    # The method of a wrapper for activation checkpointing changes the names by itself.
+    kind, paths = (
+        type(module) if unwrapped(module) is module else nn.Module,
+        _bare_paths(module, ""),
+    )
+    for name, param in kind.named_parameters(module, remove_duplicate=False):
+        raw, _, attribute = name.rpartition(".")
+        yield f"{paths.get(raw, raw)}.{attribute}".removeprefix("."), param
+
+
+def _bare_paths(top: nn.Module, path: str) -> dict[str, str]:
+    """Return the path of `submodules` for each path of `named_modules()`."""
+    found: dict[str, tuple[str, nn.Module]] = {}
+    paths = {}
+    for raw, module in top.named_modules(remove_duplicate=False):
+        parent, _, name = raw.rpartition(".")
+        inner = unwrapped(module)
+        above, its_inner = found.get(parent, (path, inner))
+        bare = above if inner is its_inner else f"{above}.{name}".removeprefix(".")
+        found[raw] = bare, inner
+        paths[raw] = bare if inner is module else f"{bare}.<{type(module).__name__}>"
+    return paths
 
 
 def module_buffers(module: nn.Module) -> dict[str, Tensor | None]:
@@ -213,7 +249,7 @@ def sharded_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     """
     for part in fsdp_modules(module):
         part.reshard()
-    return module.named_parameters(remove_duplicate=False)
+    return parameters_in(module)
 
 
 def fsdp_modules(module: nn.Module) -> list[Any]:

@@ -7,6 +7,8 @@ moment.
 Each upload makes a new directory in the storage, such as `step-00000500-1798000000000000000`. It
 writes `index.json` last. So a directory with this file is complete. A directory without it is
 left from an interrupted upload, and a later upload removes it.
+
+Frozen parameters are uploaded once. After that, the storage copies them from the last upload.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient.protocol.startup import CheckpointOptions
-from resilient.protocol.wire import checkpoint_name
+from resilient.protocol.wire import FROZEN, checkpoint_name
 from resilient.stderr import one_line
 from resilient_run.lifeline import Lifeline
 from resilient_run.waits import wait_until_stuck
@@ -284,12 +286,38 @@ class Storage:
             return
 
     def _send(self, paths: list[str], index: bytes, copy: str) -> None:
-        sizes = {f"{copy}/{name}": size for name, (size, _) in _files_of(index).items()}
-        self.fs.put(paths, list(sizes))
+        files = _files_of(index)
+        sizes = {f"{copy}/{name}": size for name, (size, _) in files.items()}
+        reused = self._reuse({name: its for name, its in files.items() if FROZEN in name}, copy)
+        new = {name: path for name, path in zip(files, paths, strict=True) if name not in reused}
+        self.fs.put(list(new.values()), [f"{copy}/{name}" for name in new])
         found = self.fs.find(copy, detail=True)
         if {path: details["size"] for path, details in found.items()} != sizes:
             raise OSError("files are missing in the storage after the upload")
         self.fs.pipe_file(f"{copy}/{INDEX}", index)
+
+    def _reuse(self, files: dict[str, tuple[int, int]], copy: str) -> set[str]:
+        """Take those of these files from the last upload that it has. Return their names."""
+        uploads = (its for _, its in self.copies() if self.index(its)) if files else iter(())
+        reused: set[str] = set()
+        # Each kind of storage has errors of its own, and an upload is always right.
+        with suppress(Exception):
+            last = next(uploads)
+            for name, measures in sorted(files.items() & _files_of(self.index(last)).items()):
+                self._copy_inside(f"{last}/{name}", f"{copy}/{name}", *measures)
+                reused.add(name)
+        return reused
+
+    def _copy_inside(self, source: str, target: str, size: int, checksum: int) -> None:
+        """Copy a file within the storage. Raise ValueError if it is known to be damaged."""
+        if "file" in self.fs.protocol:
+            _check(Path(source), size, checksum)
+            Path(target).parent.mkdir(exist_ok=True)
+            os.link(source, target)
+        elif self.fs.size(source) == size:
+            self.fs.cp_file(source, target)
+        else:
+            raise ValueError(f"{source} is damaged")
 
     def _remove_old(self, newest: str) -> None:
         """Remove all uploads that are older than this one, except the newest complete ones.

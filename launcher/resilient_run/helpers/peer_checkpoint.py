@@ -7,6 +7,9 @@ and authenticate one connection for each checkpoint, and pass it to their writer
 The sender sends the record, the content and a checksum. The receiver confirms the record and the
 checksum with one byte each. The receiver only fills empty slots. The ranks decide which checkpoints
 are erased, because only they know which step is complete on all nodes; see memory_checkpoint.py.
+
+If the receiver has the frozen parameters from an earlier checkpoint, the content comes without
+them.
 """
 
 from __future__ import annotations
@@ -16,13 +19,14 @@ import struct
 import threading
 import time
 import zlib
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 
 from resilient.host_memory import free_memory_bytes
 from resilient.protocol.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
+    FrozenPrefix,
     MemoryCheckpoint,
     NodeMemory,
     slots_of,
@@ -37,7 +41,8 @@ _RETRY_S = 0.02
 _MAX_WORLD_SIZE = 1 << 20
 _CHUNK_BYTES = 1 << 20
 _RECORD = struct.Struct(f"!{len(MemoryCheckpoint._fields)}q")
-_CONTINUE, _STORED, _NO_MEMORY = b"c", b"s", b"m"
+_PREFIX = struct.Struct("!2q")  # a `FrozenPrefix`, which follows the record
+_CONTINUE, _HAS_FROZEN, _WAIT, _STORED, _NO_MEMORY = b"c", b"f", b"w", b"s", b"m"
 
 
 def send(
@@ -64,13 +69,15 @@ def send(
 def _send_once(memory: NodeMemory, checkpoint: MemoryCheckpoint, connection: socket.socket) -> bool:
     """Return whether the other node has stored the checkpoint."""
     connection.settimeout(TIMEOUT_S)
-    record = _RECORD.pack(*checkpoint)
+    frozen = memory.frozen(checkpoint.slot)
+    record = _RECORD.pack(*checkpoint) + _PREFIX.pack(*frozen)
     connection.sendall(record)
-    if (answer := _read(connection, 1)) != _CONTINUE:
+    while (answer := _read(connection, 1)) == _WAIT:
+        pass
+    if answer not in (_CONTINUE, _HAS_FROZEN):
         return answer == _STORED
-    checksum = zlib.crc32(record)
-    for start in range(0, checkpoint.num_bytes, _CHUNK_BYTES):
-        size = min(_CHUNK_BYTES, checkpoint.num_bytes - start)
+    checksum, first = zlib.crc32(record), frozen.num_bytes if answer == _HAS_FROZEN else 0
+    for start, size in _chunks(first, checkpoint.num_bytes):
         chunk = memory.read_bytes(checkpoint.slot, start, size)
         checksum = zlib.crc32(chunk, checksum)
         connection.sendall(chunk)
@@ -100,11 +107,13 @@ class PeerReceiver:
             self._sizes.pop(connection, None)
 
     def _store(self, connection: socket.socket) -> bytes:
-        memory, record = self._memory, _read(connection, _RECORD.size)
-        sent = MemoryCheckpoint._make(_RECORD.unpack(record))
+        memory, record = self._memory, _read(connection, _RECORD.size + _PREFIX.size)
+        sent = MemoryCheckpoint._make(_RECORD.unpack_from(record))
+        frozen = FrozenPrefix._make(_PREFIX.unpack_from(record, _RECORD.size))
         index = sent.slot // SLOTS_PER_SHARD
         is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
-        if not (is_shard and 0 <= index < MAX_SHARDS and sent.num_bytes > 0 and sent.step >= 0):
+        has_size = 0 <= frozen.num_bytes < sent.num_bytes
+        if not (is_shard and 0 <= index < MAX_SHARDS and has_size and sent.step >= 0):
             raise ConnectionError("the record is malformed")
         if sent.generation != memory.generation:
             raise ConnectionError("the checkpoint does not belong to this generation")
@@ -125,24 +134,50 @@ class PeerReceiver:
         if needed_bytes and needed_bytes > MAX_SHARE_OF_MEMORY * free_memory_bytes():
             return _NO_MEMORY
 
-        def check_owner() -> None:
-            if self._owners[pair] is not connection or sent.generation != memory.generation:
-                raise ConnectionError("the transfer is out of date")
-
-        connection.sendall(_CONTINUE)
-        checksum = zlib.crc32(record)
-        for start in range(0, sent.num_bytes, _CHUNK_BYTES):
-            chunk = _read(connection, min(_CHUNK_BYTES, sent.num_bytes - start))
-            checksum = zlib.crc32(chunk, checksum)
+        @contextmanager
+        def as_owner() -> Iterator[None]:
             with self._lock:
-                check_owner()
+                if self._owners[pair] is not connection or sent.generation != memory.generation:
+                    raise ConnectionError("the transfer is out of date")
+                yield
+
+        first = self._take_frozen(pair, slot, frozen, connection, as_owner)
+        connection.sendall(_HAS_FROZEN if first else _CONTINUE)
+        checksum = zlib.crc32(record)
+        for start, size in _chunks(first, sent.num_bytes):
+            checksum = zlib.crc32(chunk := _read(connection, size), checksum)
+            with as_owner():
                 memory.write_bytes(slot, start, chunk)
         if _read(connection, 4) != checksum.to_bytes(4, "big"):
             raise ConnectionError("the checkpoint was damaged on its way")
-        with self._lock:
-            check_owner()
+        with as_owner():
+            memory.set_frozen(slot, frozen)
             memory.complete(sent._replace(number=time.monotonic_ns(), slot=slot))
         return _STORED
+
+    def _take_frozen(
+        self,
+        pair: range,
+        slot: int,
+        frozen: FrozenPrefix,
+        connection: socket.socket,
+        as_owner: Callable[[], AbstractContextManager[None]],
+    ) -> int:
+        """Give a slot the frozen parameters if its pair has them. Return its first missing byte."""
+        memory, (other,) = self._memory, set(pair) - {slot}
+        with as_owner():
+            if (first := memory.keep_frozen(slot, frozen)) or memory.frozen(other) != frozen:
+                return first
+        for start, size in _chunks(0, frozen.num_bytes):
+            with as_owner():
+                memory.write_bytes(slot, start, memory.read_bytes(other, start, size))
+            connection.sendall(_WAIT)
+        return frozen.num_bytes if memory.frozen(other) == frozen else 0  # else it was freed
+
+
+def _chunks(first: int, end: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and the size of each chunk of these bytes."""
+    return ((start, min(_CHUNK_BYTES, end - start)) for start in range(first, end, _CHUNK_BYTES))
 
 
 def _read(connection: socket.socket, num_bytes: int) -> bytes:

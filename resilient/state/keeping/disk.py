@@ -150,7 +150,7 @@ class DiskSaver:
         if not self._writes or not live.has_step(step):
             return
         label = msgspec.structs.replace(live.placement.state_copy(step, "memory"), sharding_id=0)
-        if checkpoints is not None and checkpoints.begin(label, live.part(step), request):
+        if checkpoints is not None and checkpoints.begin(label, live.part_to_store(step), request):
             self._memory.wait_if_written_early(step)
         else:
             self._write_without_copy(request, step)
@@ -202,12 +202,12 @@ class DiskSaver:
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
             its = request._replace(shard=shard, num_sections=num_sections)
             its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
-            yield its, parts[shard]
+            yield its, self._live.frozen.identify(parts[shard])
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
-            part = self._live.part(step)
+            part = self._live.part_to_store(step)
             problem = checkpoint_writer.try_write(request, part, self._published, self._is_aborted)
         if problem:
             self._context.note(problem)

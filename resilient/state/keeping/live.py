@@ -28,6 +28,7 @@ from resilient.state.manifest import Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
+from resilient.state.places.frozen import FrozenParameters
 from resilient.state.small.rank_state import RankSnapshot, RankState, is_comparison_due
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.torch_private.interception import plain_storage
@@ -55,6 +56,7 @@ class LiveState:
         self.placement = Placement()
         self.rank_state = rank_state
         self.known_writes = KnownWrites()
+        self.frozen = FrozenParameters()
         self._names = Manifest()  # with only the further names of the tensors
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
@@ -120,6 +122,10 @@ class LiveState:
     def part(self, step: int) -> Part:
         """Return the state with which this process has trained, as a part; see `snapshot`."""
         return as_part(self.snapshot(step), structs.replace(self._names, placement=self.placement))
+
+    def part_to_store(self, step: int) -> Part:
+        """Return `part` for a checkpoint, which keeps the frozen parameters apart."""
+        return self.frozen.identify(self.part(step))
 
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""

@@ -141,7 +141,7 @@ class MemorySaver:
         if not is_wanted or not live.has_step(step):
             return False
         label = live.placement.state_copy(step, "memory")
-        has_begun = checkpoints.begin(label, live.part(step), request)
+        has_begun = checkpoints.begin(label, live.part_to_store(step), request)
         self.wait_if_written_early(step)
         return has_begun
 

@@ -44,7 +44,7 @@ from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
 from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.owners import Owners, heirs_of, only, without
+from resilient.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.state.parts import Part, as_part
 from resilient.state.small.rank_state import (
     RankState,
@@ -346,7 +346,8 @@ class Restoration:
         """
         self._share_owners(parts)
         registry, rank = self._registry, self._rank
-        in_modules = {name for its in parts.values() for name in its.manifest.state_dicts}
+        entries = (pair for its in parts.values() for pair in its.manifest.entries.items())
+        in_modules = {object_of(key) for key, its in entries if its.kind != "others"}
         names = registry.of_some - in_modules
         large = {record_of(its.metadata.record).rank: only(its, names) for its in parts.values()}
         for shard in parts:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from resilient.errors import ConfigError
 from resilient.state.boxes import Even, MeshAxis, Span, divided
 from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.fingerprint import digest_of
+from resilient.state.fingerprint import digest_of, id_of
 from resilient.state.gather import gather_grouped
 from resilient.state.manifest import Division, Entry, Manifest, Placement, with_parameter
 from resilient.state.moving.reshard_plan import (
@@ -112,7 +112,7 @@ def divide(
     return replace(
         place,
         division=division,
-        sharding_id=digest_of(encode([division, place.mesh, digest])) % (2**63 - 1) + 1,
+        sharding_id=id_of(encode([division, place.mesh, digest])),
         shard=shards[rank],
         num_shards=max(shards) + 1,
         is_leading=shards[rank] in shards[:: dp * tp],
@@ -154,7 +154,7 @@ def _table_of(manifest: Manifest, number: int, orders: Sequence[int]) -> tuple[b
     indexes: dict[_Axes, int] = {}
     entries = {
         name: (
-            replace(its, local_shape=its.shape, axes=(), device="cpu"),
+            replace(its, local_shape=its.shape, axes=(), device="cpu", is_frozen=False),
             indexes.setdefault(its.axes, len(indexes)),
         )
         for name, its in sorted(manifest.entries.items())

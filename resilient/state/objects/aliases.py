@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from resilient.errors import ConfigError
 from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import module_buffers, module_dicts
+from resilient.torch_private.tensors import module_buffers, module_dicts, submodules
 
 _ITSELF, _DETACHED, _ID = "<resilient.tensor> ", "<resilient.detached> ", "<resilient.id> "
 _Place = tuple[nn.Module, str]  # a submodule, and the name of its attribute
@@ -34,7 +34,7 @@ class Aliases:
     def follow_modules(self) -> None:
         """Find all tensors, because the script may have replaced parameters or submodules."""
         modules = self._modules.items()
-        self._owners = [its for name, top in modules for its in top.named_modules(prefix=name)]
+        self._owners = [its for name, top in modules for its in submodules(top, name).items()]
         self._buffer_dicts = [module_buffers(owner) for _, owner in self._owners]
         self._parameters = self._entries_in(module_dicts(owner)[0] for _, owner in self._owners)
         self._make_tables()

@@ -20,6 +20,7 @@ from resilient.imports import is_script_module
 from resilient.state.objects.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
 from resilient.state.objects.plain import State, has_state_dict
 from resilient.state.objects.values import is_plain_object
+from resilient.torch_private.tensors import submodules
 
 SEPARATOR = "/"
 """Joins the parts of such a name. A dot ends the name of an object in the key of a tensor."""
@@ -61,7 +62,7 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
 
 def _in_attributes(name: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
     """Yield the optimizers and the plain objects in the public attributes of a script's modules."""
-    for prefix, owner in module.named_modules(prefix=name):
+    for prefix, owner in submodules(module, name).items():
         for key, part in vars(owner).items() if is_script_module(type(owner).__module__) else ():
             is_object = is_plain_object(part) or isinstance(part, Optimizer)
             if is_object and not key.startswith("_") and "cache" not in key:

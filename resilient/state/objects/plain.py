@@ -39,6 +39,7 @@ from resilient.state.objects.values import (
     load,
     num_bytes_in,
 )
+from resilient.torch_private.tensors import parameters_in, submodules
 
 MAX_SMALL_BYTES = 1 << 20
 """A field whose tensors and arrays are larger than this is in no record; see rank_state.py."""
@@ -314,7 +315,7 @@ class ModuleSettings(Fields):
         self._module = module
         self._metrics = {
             f"{path}.metric_state".lstrip("."): Attributes(part, _states_of_metric(part))
-            for path, part in module.named_modules()
+            for path, part in submodules(module).items()
             if hasattr(type(part), "metric_state")
         }
         self._keys: list[tuple[str, str]] = []  # the name and the module of each watched attribute
@@ -328,10 +329,10 @@ class ModuleSettings(Fields):
         """Watch the submodules and the parameters that the module has now."""
         self._dicts: dict[str, Any] = {
             path: vars(part)
-            for path, part in self._module.named_modules()
+            for path, part in submodules(self._module).items()
             if not isinstance(part, DistributedDataParallel)
         }
-        self._params = dict(self._module.named_parameters())
+        self._params = dict(parameters_in(self._module))
         self._num_attributes = -1
         self._seen: list[Any] = []
 

@@ -44,6 +44,7 @@ from resilient.torch_private.tensors import (
     module_dicts,
     scaler_state,
     sharded_parameters,
+    submodules,
     unwrapped,
 )
 
@@ -122,7 +123,12 @@ class ProtectedObjects:
         self.entries: dict[str, Entry] = self._describe(before)
 
     def _describe(self, before: ProtectedObjects | None) -> dict[str, Entry]:
-        entries = {key: entry_of(key, its, "parameters") for key, its in self.parameters.items()}
+        params = (param for its in self._all_optimizers.values() for param in its.params)
+        trained = {id(param) for param in params if param.requires_grad}
+        entries = {
+            key: structs.replace(entry_of(key, its, "parameters"), is_frozen=id(its) not in trained)
+            for key, its in self.parameters.items()
+        }
         if before is not None:
             return before.entries | entries
         for key, its in self.read_buffers().items():
@@ -184,7 +190,7 @@ class ProtectedObjects:
             self._claimed.add(id(param))
             self._names[id(param)] = key
             self.parameters[key] = param
-        for path, owner in module.named_modules():
+        for path, owner in submodules(module).items():
             prefix = f"{name}.{path}." if path else f"{name}."
             self._add_buffers(prefix, owner)
             has_extra = type(owner).get_extra_state is not nn.Module.get_extra_state
@@ -624,10 +630,12 @@ class ProtectedObjects:
         owner = self.objects.get(name)
         *parents, attribute = path.split(".")
         for parent in parents:
-            owner = getattr(owner, parent, None)
+            owner = (
+                getattr(unwrapped(owner), parent, None) if isinstance(owner, nn.Module) else None
+            )
         if not isinstance(owner, nn.Module):
             return None
-        if attribute in module_buffers(owner):
+        if attribute in module_buffers(owner := unwrapped(owner)):
             return _Buffer(key, owner, attribute)
         if getattr(owner, attribute, None) is None:
             if hasattr(owner, attribute):

@@ -26,6 +26,7 @@ import os
 import re
 import secrets
 import shutil
+import tempfile
 import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -34,6 +35,7 @@ from pathlib import Path
 import msgspec
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient.protocol.wire import FROZEN
 from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import (
     FORMAT_VERSION,
@@ -43,6 +45,7 @@ from resilient.state.places.checkpoint_files import (
     FileIndex,
     check_names,
     names_in,
+    open_regular,
     read_index,
     read_json,
     read_regular,
@@ -272,7 +275,45 @@ def save(
 def _write_part(hidden: Path, part: Part) -> dict[str, tuple[int, int]]:
     """Write the files of a shard, and return the size and the CRC-32 of each."""
     (hidden / METADATA).mkdir()
-    return {name: _write_durably(hidden / name, its) for name, its in files_of(part).items()}
+    measures = {}
+    for name, pieces in files_of(part).items():
+        linked = _link_to_older(hidden / name, pieces) if FROZEN in name else None
+        measures[name] = linked or _write_durably(hidden / name, pieces)
+    return measures
+
+
+def _link_to_older(path: Path, pieces: Sequence[Piece]) -> tuple[int, int] | None:
+    """Create a file as a hard link to that of an older checkpoint, and return its measures.
+
+    So each checkpoint stays complete if it is copied, or if the others are removed. All bytes are
+    compared, because a damage would otherwise pass to every later checkpoint.
+
+    Returns:
+        None if there is no such file, or if the file system has no hard links.
+    """
+    directory, measures = path.parents[1], None
+    with contextlib.suppress(OSError, CheckpointError):
+        older = (step_dir(directory, step) / path.name for step in steps_in(directory))
+        if source := next(filter(os.path.exists, older), None):
+            os.link(source.resolve(), path)
+            measures = _measure_if_equal(path, pieces)
+    if measures is None:
+        path.unlink(missing_ok=True)
+    return measures
+
+
+def _measure_if_equal(path: Path, pieces: Sequence[Piece]) -> tuple[int, int] | None:
+    """Return the size and the CRC-32 of a file, and make it durable, if it has this content."""
+    checksum = 0
+    # The publisher waits for a shard only as long as some file grows.
+    with open_regular(path) as file, tempfile.NamedTemporaryFile("wb", 0, dir=path.parent) as sign:
+        for chunk in map(bytes, chunks_of(pieces)):
+            if file.read(len(chunk)) != chunk:
+                return None
+            checksum = zlib.crc32(chunk, checksum)
+            sign.write(b".")
+        _sync(path)
+        return None if file.read(1) else (file.tell(), checksum)
 
 
 def _move_up(inner: Path) -> dict[str, tuple[int, int]]:

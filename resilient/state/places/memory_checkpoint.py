@@ -556,14 +556,17 @@ class MemoryCheckpoints:
         shard = label.shard, label.num_shards, 0 if is_double else label.sharding_id
         number = time.monotonic_ns()
         checkpoint = MemoryCheckpoint(number, step, label.generation, num_bytes, *shard, slot)
-        mapped = self._slots[slot]
+        mapped, frozen = self._slots[slot], image.frozen
+        first = self._memory.keep_frozen(slot, frozen)
+        pieces = [(start, its) for start, its in image.pieces if start >= first]
         # The copy outlives this call, and must not keep the tensors alive.
-        texts = [(start, its) for start, its in image.pieces if isinstance(its, bytes)]
+        texts = [(start, its) for start, its in pieces if isinstance(its, bytes)]
 
         def done(problem: str) -> None:
             if not problem:
                 for start, text in texts:
                     mapped.data[start : start + len(text)] = text
+                self._memory.set_frozen(slot, frozen)
                 if request is not None:
                     self._memory.submit(checkpoint)
                 elif self._role.sends:
@@ -572,7 +575,7 @@ class MemoryCheckpoints:
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        self._copies[slots] = _Copy(mapped.pairs(image.pieces), done)
+        self._copies[slots] = _Copy(mapped.pairs(pieces), done)
         if self.must_wait:
             self.wait_for_copies()
         return True

@@ -2,6 +2,7 @@
 
     shard-00003.json                    the manifest
     shard-00003.safetensors             the tensors
+    shard-00003-frozen-ID.safetensors   the frozen parameters, if there are any; see frozen.py
     metadata/shard-00003.safetensors    all other values, as one tensor of MessagePack bytes
 
 The header of a file with tensors has the offset of each box in its whole tensor. So
@@ -11,7 +12,8 @@ can have only one box of a tensor. Further boxes, which are rare, go to further 
 A tensor that may differ between the shards has its name only in a leading shard, because a script
 would save that one. Elsewhere the name ends with the number of the shard, as in "model.mean@3".
 
-An *image* has the files of a part in one buffer, one after the other. A table of them comes last.
+An *image* has the files of a part in one buffer, one after the other. The frozen parameters come
+first, and a table of the files comes last.
 
 The package safetensors cannot write into given memory, or read a file piece by piece. So this
 module follows its specification, https://github.com/huggingface/safetensors#format.
@@ -30,6 +32,8 @@ import torch
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
+from resilient.protocol.node_memory import FrozenPrefix
+from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.manifest import Entry, Manifest, Metadata, Scope
@@ -77,11 +81,12 @@ def boxes_by_file(manifest: Manifest) -> dict[str, list[StoredBox]]:
     The format allows no gaps. So boxes with odd sizes come last, and each box is aligned.
     """
     files: dict[str, list[StoredBox]] = {"": []}
+    frozen = f"{FROZEN}{manifest.frozen_id:016x}" if manifest.frozen_id else ""
     for name, entry in manifest.entries.items():
-        item_bytes = dtype_of(entry.dtype).itemsize
+        item_bytes, suffix = dtype_of(entry.dtype).itemsize, frozen if entry.is_frozen else ""
         for index, box in enumerate(product(*entry.spans)):
             stored = StoredBox(name, entry, box, size_of(box) * item_bytes)
-            files.setdefault(f"-box-{index}" if index else "", []).append(stored)
+            files.setdefault(f"{suffix}-box-{index}" if index else suffix, []).append(stored)
     for boxes in files.values():
         boxes.sort(key=lambda its: (-gcd(its.num_bytes, _ALIGNMENT), its.name))
     return {tensors_name(manifest.placement.shard, suffix): its for suffix, its in files.items()}
@@ -188,6 +193,7 @@ class PartImage:
     Attributes:
         pieces: everything that must be written, each with the position of its first byte.
         files: the start and the end of each file.
+        frozen: describes the files at the beginning that have the frozen parameters.
 
     Args:
         attachment: `read_image` returns these bytes, too.
@@ -196,9 +202,11 @@ class PartImage:
     def __init__(self, part: Part, attachment: bytes = b"") -> None:
         self.pieces: list[tuple[int, Piece]] = []
         self.files: dict[str, tuple[int, int]] = {}
-        self.num_bytes = 0
-        for name, pieces in files_of(part).items():
-            self.files[name] = self._add(pieces)
+        self.num_bytes, self.frozen, files = 0, FrozenPrefix(), files_of(part)
+        for name in sorted(files, key=lambda name: (FROZEN not in name, name)):
+            self.files[name] = self._add(files[name])
+            if FROZEN in name:
+                self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
         self._add([as_tail(_ImageTable(part.manifest.placement.shard, self.files, attachment))])
 
     def write(self, file: BinaryIO) -> tuple[int, int]:

@@ -24,7 +24,13 @@ from torch import Tensor, nn
 
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
-from resilient.torch_private.tensors import is_dtensor, is_saved, module_buffers, version_of
+from resilient.torch_private.tensors import (
+    is_dtensor,
+    is_saved,
+    module_buffers,
+    submodules,
+    version_of,
+)
 
 PREFIX = "buffers of "
 """This text and the name of a protected module are the name of its `ModuleBuffers`."""
@@ -39,7 +45,7 @@ class ModuleBuffers(Fields):
 
     def __init__(self, module: nn.Module) -> None:
         owners: dict[str, dict[str, nn.Module]] = {}
-        for path, owner in module.named_modules():
+        for path, owner in submodules(module).items():
             for name, buffer in module_buffers(owner).items():
                 if buffer is not None and not is_dtensor(buffer):
                     owners.setdefault(name, {})[path] = owner

@@ -358,6 +358,7 @@ def test_a_malformed_record_is_refused(wrong):
     ours, theirs = socket.socketpair()
     with ours:
         ours.sendall(peer_checkpoint._RECORD.pack(*checkpoint._replace(**wrong)))
+        ours.sendall(peer_checkpoint._PREFIX.pack(0, 0))
         ours.shutdown(socket.SHUT_WR)
         peer_checkpoint.PeerReceiver(ring.memories[1]).receive(theirs)
         assert ours.recv(1) == b""

@@ -56,6 +56,19 @@ def test_storage_uses_include_those_of_autograd() -> None:
     assert tensors.num_storage_uses(flat) == before
 
 
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_paths_do_not_depend_on_wrappers() -> None:
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    plain = nn.Sequential(nn.Sequential(nn.Linear(1, 1)), torch.jit.script(nn.Linear(1, 1)))
+    layers = torch.compile(checkpoint_wrapper(plain[0]), backend="eager"), plain[1]
+    wrapped = checkpoint_wrapper(nn.Sequential(*layers))
+    assert dict(tensors.parameters_in(wrapped)).keys() == plain.state_dict().keys()
+    found = tensors.submodules(wrapped, "net")
+    assert found["net.0"] is plain[0] and found["net.0.0"] is plain[0][0]
+    assert list(found.values()) == list(wrapped.modules())
+
+
 def test_buffers() -> None:
     module = nn.Module()
     module.register_buffer("kept", torch.zeros(1))

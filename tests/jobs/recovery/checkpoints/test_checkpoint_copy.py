@@ -32,6 +32,7 @@ from resilient.state.places.checkpoint_files import DiskRequest
 from resilient_run.checkpoints.upload import INDEX, Storage
 from resilient_run.commands import tools
 from resilient_run.report.journal import find_journal, read_journal
+from tests.components.state.test_frozen import BASE_BYTES, Tuning, num_written
 from tests.components.state.writing import part_of
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate
@@ -147,6 +148,26 @@ def killed(function: Callable[[], None], at_call: int) -> int:
             os._exit(1)
     assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) in (0, -signal.SIGKILL)
     return num_calls.value
+
+
+def test_frozen_parameters_are_uploaded_once(url: str, tmp_path: Path, monkeypatch) -> None:
+    job, storage, copies = Tuning(directory=tmp_path / "disk"), Storage(url, 1), []
+    put = storage.fs.put
+
+    def counted(paths: list[str], targets: list[str]) -> None:
+        copies.append(sum(map(os.path.getsize, paths)) // BASE_BYTES)
+        put(paths, targets)
+
+    monkeypatch.setattr(storage.fs, "put", counted)
+    for step in range(1, 6):
+        num_written(job, tmp_path / "disk")
+        storage.upload(tmp_path / "disk")
+        ((_, copy),) = storage.copies()
+        storage.download(tmp_path / str(step))
+        job.assert_current(checkpoint_reader.load(tmp_path / str(step), step))
+        if step == 3:
+            storage.fs.pipe_file(*storage.fs.glob(f"{copy}/*-frozen-*"), b"damaged")
+    assert copies == [1, 0, 0, 1, 0]
 
 
 def test_uploads_that_are_killed(

@@ -440,14 +440,13 @@ def test_a_checkpoint_with_a_damaged_shard_is_named_and_the_one_before_is_used(
 
 
 @pytest.mark.slow
-def test_a_job_without_parallel_does_not_take_its_checkpoint(launcher, tmp_path):
-    """Nor the other way about: each says what to do."""
+def test_a_job_with_another_model_does_not_take_the_checkpoint_of_a_mesh(launcher, tmp_path):
     disk = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every", "6")
     job = alone(launcher, tmp_path / "first", (1, 1, 1), "", *disk)
     assert job.wait() == 0, job.stderr
     plain = launcher("--standalone", "--nproc-per-node=1", *disk, PLAIN, "--out", tmp_path)
     assert plain.wait() == 2
-    assert "was written by a job with parallel=" in plain.stderr, plain.stderr
+    assert "build the same model, under the same names" in plain.stderr, plain.stderr
 
 
 # ------------------------------------------------------------ from the memory of the nodes

@@ -40,6 +40,7 @@ class Settings:
         kind, rate: the class of the optimizer, and its argument.
         new_rate: is set after the checkpoint is loaded.
         epoch_rate: each epoch begins with this rate, divided by its number.
+        other_wrapper: use FSDP2 in place of DDP, or the other way round.
         counts: protect one more value.
         varies: use dropout, add noise in a data worker and in a prefetcher, and let evaluations
             change the rate.
@@ -56,6 +57,7 @@ class Settings:
     accumulate: int = 1
     num_samples: int = 96
     width: int = 8
+    other_wrapper: bool = False
     counts: bool = False
     varies: bool = False
 
@@ -83,7 +85,8 @@ class Training:
         self.data = TensorDataset(torch.randn(96, 4)[: settings.num_samples])
         width, dropout = settings.width, nn.Dropout(0.2 * settings.varies)
         self.net = nn.Sequential(nn.Linear(4, width), dropout, nn.Linear(width, width)).to(device)
-        self.model = fully_shard(self.net) if ARGS.fsdp else DDP(self.net)
+        self.is_sharded = ARGS.fsdp != settings.other_wrapper
+        self.model = fully_shard(self.net) if self.is_sharded else DDP(self.net)
         self.best = copy.deepcopy(self.net.state_dict())  # as if the first weights were the best
         self.optimizer = getattr(torch.optim, settings.kind)(self.model.parameters(), settings.rate)
         torch.manual_seed(dist.get_rank())
@@ -117,7 +120,7 @@ class Training:
     def state(self) -> dict:
         """Return copies of the parts of this rank."""
         moments = [its for state in self.optimizer.state.values() for its in state.values()]
-        if ARGS.fsdp:
+        if self.is_sharded:
             self.net.reshard()
         tensors = [local_tensor(its).detach().clone() for its in (*self.net.parameters(), *moments)]
         return {"tensors": tensors, "rate": self.optimizer.param_groups[0]["lr"]}
@@ -157,11 +160,16 @@ def main(job: resilient.Job, bytes_before: int) -> None:
 
 def start_with_torch(settings: Settings, saved: dict | None, out: Path) -> dict:
     """Make one start, and return what a script of plain torch would save at its end."""
+    from torch.distributed.checkpoint import state_dict  # this import is slow
+
     its = Training(settings, torch.device("cpu"))
+    whole = state_dict.StateDictOptions(full_state_dict=True)
     step, epoch, num_done = 0, 0, 0
     if saved is not None:
-        its.net.load_state_dict(saved["model"])
-        its.optimizer.load_state_dict(saved["optimizer"])
+        state_dict.set_model_state_dict(its.net, saved["model"], options=whole)
+        state_dict.set_optimizer_state_dict(
+            its.net, its.optimizer, saved["optimizer"], options=whole
+        )
         step, epoch, num_done = saved["position"]
     its.set_rate(settings.new_rate)
     loader = its.make_loader()
@@ -184,8 +192,8 @@ def start_with_torch(settings: Settings, saved: dict | None, out: Path) -> dict:
                 break
     out.mkdir(exist_ok=True)
     torch.save(its.state(), out / f"final-{dist.get_rank()}.pt")
-    state = {"model": its.net.state_dict(), "optimizer": its.optimizer.state_dict()}
-    return state | {"position": (step, epoch, num_done)}
+    model, optimizer = state_dict.get_state_dict(its.net, its.optimizer, options=whole)
+    return {"model": model, "optimizer": optimizer, "position": (step, epoch, num_done)}
 
 
 def run_with_torch() -> None:

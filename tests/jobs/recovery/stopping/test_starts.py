@@ -14,12 +14,12 @@ import torch
 
 from resilient.state.places import checkpoint_reader
 from resilient.state.places.checkpoint_files import (
-    DATA,
     INDEX,
     record_name,
     step_dir,
     steps_in,
 )
+from resilient.state.places.part_files import header_bytes
 from tests.jobs.recovery.harness import (
     Launch,
     Run,
@@ -87,6 +87,14 @@ def lines_with(text: str, run: Run) -> list[str]:
 # ---------------------------------------------------------------- other settings
 
 
+def test_a_checkpoint_of_ddp_continues_under_fsdp_and_the_other_way_round(start):
+    starts = {"stop_at": 5}, {"stop_at": 14, "other_wrapper": True}, {}
+    start(starts[0], code=75)
+    runs = [start(starts[1], code=75), start(starts[2], "--inject=kill:rank=0,step=14")]
+    assert not [line for run in runs for line in lines_with("changed since", run)]
+    start.assert_same_as_torch(runs[-1].out, *starts)
+
+
 @pytest.mark.parametrize("start", ["ddp", slow("fsdp")], indirect=True)
 def test_a_job_continues_with_other_settings_as_torch_does(start):
     first = {"epochs": 1, "stop_at": 5}
@@ -133,7 +141,7 @@ def test_an_older_checkpoint_is_chosen_once_and_no_newer_one_is_lost(start, tmp_
     options = ("--checkpoint-keep=10",)
     start({"stop_at": 7}, *options, code=75)
     start({}, *options)
-    newest = {path.name: data for path, data in start.files().items() if "00024" in str(path)}
+    newest = sorted(data for path, data in start.files().items() if "00024" in str(path))
     run = start({}, "--resume-from=8", code=2)
     assert lines_with("choose one of its steps (7, 24)", run), run.text()
     # A scheduler repeats the same command after a stop. A script elsewhere gets no new --out.
@@ -145,17 +153,16 @@ def test_an_older_checkpoint_is_chosen_once_and_no_newer_one_is_lost(start, tmp_
     run = start(settings, "--resume-from=7", more=more)
     assert run.plans()[0].resume_point.step == 15 and lines_with("has gone back to step 7", run)
     start.assert_same_as_torch(tmp_path, {"stop_at": 7}, {"new_rate": 0.002})
-    assert {path.name: path.read_bytes() for path in step_dir(aside, 24).iterdir()} == newest
+    assert sorted(path.read_bytes() for path in step_dir(aside, 24).rglob("*.*")) == newest
 
 
 # ---------------------------------------------------------------- bad checkpoints
 
 
 def flip_weight(checkpoint: Path) -> None:
-    path = max(checkpoint.rglob(DATA))
-    index = json.loads(path.with_name(INDEX).read_text())
+    path = max(checkpoint.glob("*.safetensors"))
     data = bytearray(path.read_bytes())
-    data[next(offset for key, (_, _, offset) in index.items() if "weight" in key)] ^= 1
+    data[header_bytes(data)] ^= 1
     path.write_bytes(data)
 
 
