@@ -7,7 +7,7 @@ that runs outside of these processes is in the package `resilient_run`.
 A training script needs two names of this package: the decorator `resilient.train`, and the class
 `resilient.Job` of the object that the decorated function gets. Importing the package does not
 import torch, so that tools which only read a journal start fast. Torch is imported when one of the
-two names, or `resilient.State`, is first used.
+two names, `resilient.State` or `resilient.Protectable` is first used.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from resilient.process.train import train
     from resilient.protocol.mesh.parallel import Parallel
     from resilient.state.objects.plain import State
+    from resilient.state.objects.protectable import Protectable
     from resilient_run.commands.launch.local import launch
     from resilient_run.commands.launch.on_ray import launch_on_ray
 
@@ -52,6 +53,7 @@ __all__ = [
     "Job",
     "JobFailed",
     "Parallel",
+    "Protectable",
     "RendezvousClosed",
     "RendezvousError",
     "RendezvousTimeout",
@@ -66,6 +68,7 @@ _MODULES = {
     "DiLoCo": "resilient.loop.diloco",
     "Job": "resilient.loop.job",
     "Parallel": "resilient.protocol.mesh.parallel",
+    "Protectable": "resilient.state.objects.protectable",
     "State": "resilient.state.objects.plain",
     "launch": "resilient_run.commands.launch.local",
     "launch_on_ray": "resilient_run.commands.launch.on_ray",

@@ -47,6 +47,7 @@ nav:
       - API: reference/api.md
       - Options: reference/options.md
       - Benchmarks: reference/benchmarks.md
+      - Checkpoint files: reference/checkpoints.md
       - Dependencies: reference/dependencies.md
       - Glossary: glossary.md
       - Changes: changelog.md

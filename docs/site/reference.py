@@ -40,6 +40,7 @@ API = (
     ("resilient/loop/job.py", "Job", "resilient.Job"),
     ("resilient/data/loader.py", "JobLoader", "The loader"),
     ("resilient/state/objects/plain.py", "State", "resilient.State"),
+    ("resilient/state/objects/protectable.py", "Protectable", "resilient.Protectable"),
     ("resilient/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
     ("resilient/gradients/pipeline.py", "Pipeline", "The pipeline"),
     ("resilient/loop/diloco.py", "DiLoCo", "resilient.DiLoCo"),
@@ -52,8 +53,13 @@ API = (
 )
 """The file, the name and the heading of each section."""
 
-VARIABLES = {"Job": "job", "JobLoader": "loader", "Pipeline": "pipeline"}
-"""The classes whose objects a script gets from the runtime, and their usual names in a script."""
+VARIABLES = {
+    "Job": "job",
+    "JobLoader": "loader",
+    "Pipeline": "pipeline",
+    "Protectable": "protectable",
+}
+"""The classes whose objects a script gets or defines, and their usual names in a script."""
 
 LOADER_MEMBERS = {"batch_weight", "is_at_end", "first_world_size", "step_due", "num_done"}
 """The members of the loader that are meant for scripts. The others are for the runtime."""

@@ -37,7 +37,8 @@ from resilient.patches import patch
 from resilient.protocol.check_records import Digest, Heading, Role, StepRecord, Trial
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, attributes_of, mark_of
-from resilient.state.objects.plain import Fields, Replicated
+from resilient.state.objects.plain import Fields
+from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.values import is_generator
 from resilient.state.small.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
@@ -235,7 +236,8 @@ def _values_of_object(
     name: str, value: Any, named: Container[int]
 ) -> Iterator[tuple[str, Role, str, Any]]:
     """Yield the same as `Recorder._values`, for an object that is no module and no optimizer."""
-    for path, its in _parts(name, value, named):
+    declared = _parts(name, dict(value.tensors()), named) if isinstance(value, Protectable) else ()
+    for path, its in (*_parts(name, value, named), *declared):
         if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
             yield path, Role.ARRAY, f"the arrays of {name}", its
         else:

@@ -23,7 +23,8 @@ from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.state.objects.marks import OPAQUE, items_of
 from resilient.state.objects.optimizers import keeper_of
-from resilient.state.objects.plain import Fields, Replicated, State
+from resilient.state.objects.plain import Fields, State
+from resilient.state.objects.protectable import Replicated
 from resilient.stderr import say
 from resilient.torch_private.tensors import scale_of
 

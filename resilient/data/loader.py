@@ -31,7 +31,7 @@ from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_s
 from resilient.data.stream import Stream
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.objects.settings import differences
 from resilient.torch_private.data_loader import pin_memory
 

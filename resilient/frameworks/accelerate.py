@@ -31,7 +31,7 @@ from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.names import ACCELERATE, ARGUMENTS
 from resilient.patches import patch
 from resilient.private_names import require
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 
 _accelerators: list[Any] = []
 """The accelerators of the current call of the train function that number their saves."""

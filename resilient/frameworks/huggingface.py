@@ -36,7 +36,8 @@ from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.loop import Loop
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
 from resilient.patches import around, patch
-from resilient.state.objects.plain import Fields, Replicated
+from resilient.state.objects.plain import Fields
+from resilient.state.objects.protectable import Replicated
 
 _SUMS = (
     "_total_loss_scalar",

@@ -28,7 +28,8 @@ from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
 from resilient.frameworks.loop import Loop, OpenSection
 from resilient.patches import patch
-from resilient.state.objects.plain import Fields, Replicated
+from resilient.state.objects.plain import Fields
+from resilient.state.objects.protectable import Replicated
 
 
 class _LightningState(Replicated):

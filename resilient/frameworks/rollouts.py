@@ -26,7 +26,7 @@ from resilient.frameworks.names import ADAPTIVE_ENTROPY, ROLLOUTS
 from resilient.patches import patch
 from resilient.private_names import require
 from resilient.state.gather import gather
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.objects.values import dump, load
 
 _VALUES = ("_step", "entropy_coef", "_last_world_entropy")

@@ -40,7 +40,7 @@ from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
 from resilient.state.gather import gather_words
 from resilient.state.objects import settings
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.small.rank_state import EpochStart
 from resilient.state.small.rng import set_seed
 from resilient.stderr import say

@@ -19,7 +19,7 @@ from torch.distributed import Store
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 
 NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from resilient.state.fingerprint import checksum, checksums_of
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of, same_bits, versions_of
 from resilient.torch_private.tensors import mark_memory, take_marks
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from array import array
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from resilient.state.encoding import Node, pack
 from resilient.state.snapshot import Tensors, local_of
 
 NUM_SUMS = 251
@@ -46,6 +48,11 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
 def checksum(tensor: Tensor) -> int:
     """Return the checksum of one tensor; see `checksums_of`."""
     return checksums_of({"": tensor})[""]
+
+
+def with_checksums(value: Any, path: str = "state") -> Node:
+    """Return a value as a node, with checksums in place of its tensors."""
+    return pack(value, path, lambda _, tensor: str(checksum(tensor)))
 
 
 def sample_of(tensor: Tensor) -> Tensor:

@@ -9,6 +9,8 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.encoding import encode
+from resilient.state.fingerprint import digest_of, with_checksums
 from resilient.state.gather import gather_words
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
@@ -92,9 +94,17 @@ class Replicas:
         """Compare the values of all ranks, and share their known writes. Collective."""
         for key in self._live.rank_state.compare(self._context.peers()):
             self._keep_apart(key)
-        known = self._live.known_writes
-        for words in self._context.all_gather([known.early, known.before_batches]):
+        known, registry = self._live.known_writes, self._live.registry
+        declared = sorted(registry.declared.items()) if registry else []
+        digest = digest_of(encode([with_checksums(its.state_dict(), k) for k, its in declared]))
+        for *words, other in self._context.all_gather([known.early, known.before_batches, digest]):
             known.learn(*words)
+            if other != digest and declared:
+                raise ConfigError(
+                    f"{' or '.join(f'{name}.state_dict()' for name, _ in declared)} differs "
+                    "between the ranks: protect a Protectable on all ranks, and keep the values of "
+                    "one rank in a resilient.State"
+                )
 
     def _keep_apart(self, key: str) -> None:
         """Give each rank a shard, because a large value differs between the ranks. Collective."""

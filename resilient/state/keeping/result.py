@@ -18,7 +18,7 @@ from resilient.state.fingerprint import checksums_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState, host_copies
 from resilient.state.keeping.replay import Replay
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.small.rank_state import with_values_of
 from resilient.state.snapshot import StateSnapshot, local_of

@@ -24,8 +24,8 @@ from msgspec import structs
 from torch import Tensor
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, decode, dtype_name, encode, pack
-from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of
+from resilient.state.encoding import decode, dtype_name, encode
+from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of, with_checksums
 from resilient.state.gather import gather, gather_words
 from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
@@ -68,7 +68,7 @@ class UnusedStates:
 
     def __init__(self, registry: ProtectedObjects) -> None:
         self._candidates = [
-            (entry.keeper.state, param, checksum(sample_of(param)), _checksums_in(state))
+            (entry.keeper.state, param, checksum(sample_of(param)), with_checksums(state))
             for entry in registry.optimizers
             for param in entry.params
             if (state := entry.keeper.state.get(param)) is not None
@@ -80,7 +80,7 @@ class UnusedStates:
         for states, param, of_param, of_state in candidates:
             if checksum(sample_of(param)) == of_param:
                 self._candidates.append((states, param, of_param, of_state))
-            elif _checksums_in(states.get(param)) == of_state:
+            elif with_checksums(states.get(param)) == of_state:
                 del states[param]
 
 
@@ -225,11 +225,6 @@ def _gather_rare(
             for key in entries.keys() - old.entries.keys():
                 old.add_whole(key, entries[key], survey[key])
     return old, saved
-
-
-def _checksums_in(state: Any) -> Node:
-    """Return the optimizer state of a parameter, with checksums in place of its tensors."""
-    return pack(state, "state", lambda path, tensor: str(checksums_of({path: tensor})))
 
 
 def _summarize_live(registry: ProtectedObjects, *, is_sample: bool) -> dict[str, _TensorSummary]:

@@ -43,7 +43,7 @@ def check_protectable(registry: ProtectedObjects) -> None:
             )
     for key, param in registry.parameters.items():
         name = key.partition(".")[0]
-        if not isinstance(registry.objects[name], torch.nn.Module):
+        if not registry.has_own_name(key):
             raise ConfigError(
                 f"{name} trains a parameter of shape {tuple(param.shape)} that no protected module "
                 "has: without a name it cannot be found again on another mesh; give its module to "
@@ -64,7 +64,8 @@ def check_others(others: Mapping[str, Tensor]) -> None:
             raise ConfigError(
                 f"{key} is a tensor of shape {tuple(tensor.shape)} in an object that is not a "
                 "module: with FSDP2 or parallel=, only the tensors of modules and optimizers can "
-                "be resharded, so keep it in a module, and pass this module itself to job.protect()"
+                "be resharded, so keep it in a module, and pass this module itself to "
+                "job.protect(). Or return it from tensors() of a resilient.Protectable"
             )
 
 

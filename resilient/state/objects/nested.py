@@ -19,13 +19,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from resilient.imports import is_script_module
 from resilient.state.objects.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
 from resilient.state.objects.plain import State, has_state_dict
+from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.values import is_plain_object
 from resilient.torch_private.tensors import submodules
 
 SEPARATOR = "/"
 """Joins the parts of such a name. A dot ends the name of an object in the key of a tensor."""
 
-_LIFTED = (nn.Module, Optimizer, LRScheduler, GradScaler)
+_LIFTED = (nn.Module, Optimizer, LRScheduler, GradScaler, Protectable)
 
 
 def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dict[str, Any]:
@@ -51,7 +52,7 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
         for path, part in _in_attributes(name, value) if isinstance(value, nn.Module) else ():
             inner = filter(_has_state, attributes_of(part).values())
             is_holder = any(not covered.issuperset(_ids_of_state(unwrap(its))) for its in inner)
-            if is_holder or issubclass(type(part), _LIFTED):
+            if is_holder or _is_lifted(part):
                 add(path, part)
     for name, value in list(found.items()):
         if is_plain_object(value) and not has_state_dict(value):
@@ -67,6 +68,10 @@ def _in_attributes(name: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
             is_object = is_plain_object(part) or isinstance(part, Optimizer)
             if is_object and not key.startswith("_") and "cache" not in key:
                 yield f"{prefix}.{key}".replace(".", SEPARATOR), part
+
+
+def _is_lifted(value: Any) -> bool:
+    return issubclass(type(value), _LIFTED) and not issubclass(type(value), Replicated)
 
 
 def _has_state(value: Any) -> bool:
@@ -94,7 +99,7 @@ def _inside(name: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
                 continue
             seen.add(id(part))
             name = f"{path}.{key}".replace(".", SEPARATOR)
-            if issubclass(type(part), _LIFTED):
+            if _is_lifted(part):
                 yield name, part
             else:
                 todo.append((name, part))

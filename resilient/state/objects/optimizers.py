@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, OptimizerMetadata, ParameterGroup, Scope, entry_of
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Replicated
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 

@@ -1,8 +1,8 @@
 """Reads and writes the protected objects whose values may differ between the ranks.
 
-These are all objects except parameters, buffers, optimizers, schedulers, gradient scalers and the
-objects of the runtime. Each of them is seen as some named `Fields`. A field is the unit that the
-ranks compare, and that continues or begins again as a whole; see rank_state.py.
+These are all objects except parameters, buffers, optimizers, schedulers, gradient scalers and
+those that are `Protectable`. Each of them is seen as some named `Fields`. A field is the unit that
+the ranks compare, and that continues or begins again as a whole; see rank_state.py.
 """
 
 from __future__ import annotations
@@ -59,11 +59,6 @@ class State(SimpleNamespace):
     number, a string, a tensor, an array, a random number generator, a plain object, or a container
     of these. The values are copied at each step. For a tensor on a GPU, this waits for the GPU.
     """
-
-
-class Replicated:
-    """Base class of the runtime's own protected objects, whose `state_dict()` is equal on all
-    ranks."""
 
 
 class Fields:

@@ -2,7 +2,7 @@
 
 Modules and optimizers are read directly, and not through `state_dict()`. So each tensor appears
 once, even with tied weights or a module that has two names, and a surviving rank copies nothing.
-Schedulers, gradient scalers and the objects of the runtime are read with `state_dict()`. All other
+Schedulers, gradient scalers and each `Protectable` are read with `state_dict()`. All other
 objects may differ between the ranks, so `RankState` reads them.
 """
 
@@ -27,7 +27,7 @@ from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, Metadata, Scope, entry_of
 from resilient.state.objects.fills import allocate, take_over
 from resilient.state.objects.optimizers import OptimizerEntry
-from resilient.state.objects.plain import Replicated
+from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import (
@@ -48,7 +48,7 @@ from resilient.torch_private.tensors import (
     unwrapped,
 )
 
-_REPLICATED = (LRScheduler, torch.amp.GradScaler, Replicated)
+_REPLICATED = (LRScheduler, torch.amp.GradScaler, Protectable)
 """Objects whose state is equal on all ranks."""
 
 
@@ -66,7 +66,8 @@ class ProtectedObjects:
 
     Attributes:
         parameters: each parameter once, under its first name. The parameters of modules come before
-            those that only an optimizer has.
+            the tensors of `declared`, and those that only an optimizer has come last.
+        declared: the `Protectable` objects of the script, by name.
         entries: of the parameters, and of the buffers as they were at `job.protect`.
         always: keys of buffers that change without increasing their version counter.
         aliases: for each further name of a tied parameter, its name in `parameters`.
@@ -112,6 +113,15 @@ class ProtectedObjects:
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
+        self.declared: dict[str, Protectable] = {
+            name: its
+            for name, its in self.objects.items()
+            if isinstance(its, Protectable) and not isinstance(its, Replicated)
+        }
+        for name, value in self.declared.items():
+            check_methods(name, value)
+            self._add_parameters(name, tensors_of(name, value).items())
+        self._declared_ids = self._read_declared()
         for name, value in self.objects.items():
             if not isinstance(value, nn.Module):
                 self._add_other(name, value, before)
@@ -157,7 +167,7 @@ class ProtectedObjects:
         return has_new_groups or self.has_new_parts()
 
     def has_new_parts(self) -> bool:
-        """Return whether a module has other parameters, other children or more buffers now.
+        """Return whether an object has other parameters, other children or more buffers now.
 
         This runs in each step, so only the parameters that differ are looked at in Python. FSDP2
         also exchanges a shard for its gathered form, but that one is not on the same mesh.
@@ -165,8 +175,13 @@ class ProtectedObjects:
         old, new = self._in_modules, _values_in(self._parameter_dicts)
         if len(old) != len(new) or self._read_parts() != self._parts:
             return True
+        if self.declared and self._read_declared() != self._declared_ids:
+            return True
         exchanged = compress(zip(old, new, strict=True), map(is_not, old, new))
         return any(_mesh_of(before) == _mesh_of(now) for before, now in exchanged)
+
+    def _read_declared(self) -> list[tuple[str, int]]:
+        return [(k, id(t)) for its in self.declared.values() for k, t in its.tensors().items()]
 
     def _read_parts(self) -> tuple[int, list[tuple[str, nn.Module]]]:
         """Return the number of buffers in all modules, and their children."""
@@ -181,15 +196,7 @@ class ProtectedObjects:
                 "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
                 "version 2 in the FSDP options of your framework"
             )
-        for path, param in sharded_parameters(module):
-            key = f"{name}.{path}"
-            if id(param) in self._claimed:
-                self.aliases[key] = self._names[id(param)]
-                continue
-            self._check(param, key)
-            self._claimed.add(id(param))
-            self._names[id(param)] = key
-            self.parameters[key] = param
+        self._add_parameters(name, sharded_parameters(module))
         for path, owner in submodules(module).items():
             prefix = f"{name}.{path}." if path else f"{name}."
             self._add_buffers(prefix, owner)
@@ -197,6 +204,16 @@ class ProtectedObjects:
             if has_extra and id(owner) not in self._claimed:
                 self._claimed.add(id(owner))
                 self._extra.append((name, path, owner))
+
+    def _add_parameters(self, name: str, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        for path, tensor in tensors:
+            key = f"{name}.{path}"
+            if id(tensor) not in self._claimed:
+                self._check(tensor, key)
+                self._claimed.add(id(tensor))
+                self._names[id(tensor)], self.parameters[key] = key, tensor
+            elif self._names.get(id(tensor), key) != key:
+                self.aliases[key] = self._names[id(tensor)]
 
     def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
         is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
@@ -364,7 +381,7 @@ class ProtectedObjects:
             A node for each name, and copies of the tensors. An object in `of_rank` has the node
             None, so that a restore notices if it is missing.
         """
-        tree: dict[str, Node] = dict.fromkeys(self.of_rank)
+        nodes: dict[str, Node] = dict.fromkeys(self.of_rank)
         copies: Tensors = {}
 
         def put(key: str, tensor: Tensor) -> str:
@@ -375,14 +392,14 @@ class ProtectedObjects:
 
         for name, path, owner in self._extra:
             label = f"{name}.{path}._extra_state"
-            tree[label] = pack(owner.get_extra_state(), label, put)
+            nodes[label] = pack(owner.get_extra_state(), label, put)
         for name, value in self._others:
             if isinstance(value, torch.amp.GradScaler):
                 state = scaler_state(value)
             else:
                 state = value.state_dict()
-            tree[name] = pack(state, name, put)
-        return tree, copies
+            nodes[name] = pack(state, name, put)
+        return nodes, copies
 
     def replicated(self) -> list[Any]:
         """Return the objects that this class restores, and the parts of them that scripts use."""
@@ -417,8 +434,13 @@ class ProtectedObjects:
         """
         tensors = {**self.parameters, **self.read_buffers()}
         names = {id(tensor): name for name, tensor in tensors.items()}
-        single = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
-        return single | {
+        found = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
+        for name, value in self.declared.items():
+            own = value.tensors().items()
+            found |= (
+                {name: {f"{k}": names.get(id(t), f"{name}.{k}") for k, t in own}} if own else {}
+            )
+        return found | {
             name: dict(_state_dict_names("", value, names))
             for name, value in self.objects.items()
             if isinstance(value, nn.Module)
@@ -464,12 +486,12 @@ class ProtectedObjects:
         new = self._of_all(objects.keys() - saved - {*self.own_formats})
         if not self.is_sharded and not part.manifest.placement.has_mesh:  # else it has only pieces
             having = set(map(object_of, self.parameters)) - part.manifest.state_dicts.keys()
-            new |= self._of_all(filter(self._is_in_module, having))
+            new |= self._of_all(filter(self.has_own_name, having))
             new |= first.metadata.optimizers.keys() - saved
         with_state = {object_of(key) for key, its in entries.items() if its.kind == "states"}
         gone = self._of_all(saved - objects.keys() - self.objects.keys() - with_state)
         # The parameters that only an optimizer has are weights, too.
-        first.parameters = {k: its for k, its in first.parameters.items() if self._is_in_module(k)}
+        first.parameters = {k: its for k, its in first.parameters.items() if self.has_own_name(k)}
         first.buffers, weights = {}, part.snapshot().parameters
         added = as_part(first, part.manifest).select(lambda key: _is_within(key, new))
         part = part.select(lambda key: key in weights or not _is_within(key, gone))
@@ -477,8 +499,9 @@ class ProtectedObjects:
         changes += [f"{name} is not protected any more" for name in sorted(gone)]
         return part.together_with(added), changes
 
-    def _is_in_module(self, key: str) -> bool:
-        return isinstance(self.objects[object_of(key)], nn.Module)
+    def has_own_name(self, key: str) -> bool:
+        """Return whether a parameter has a name in its object, and not only a position."""
+        return isinstance(self.objects[object_of(key)], (nn.Module, Protectable))
 
     def _of_all(self, keys: Iterable[str]) -> set[str]:
         """Return the keys that belong to objects of all ranks."""

@@ -43,7 +43,7 @@ from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.state.encoding import Node, encode, pack, unpack
-from resilient.state.fingerprint import checksum
+from resilient.state.fingerprint import with_checksums
 from resilient.state.gather import gather
 from resilient.state.manifest import Metadata
 from resilient.state.objects.aliases import NO_ALIASES, Aliases, storage_of
@@ -530,8 +530,7 @@ class RankState:
         values, large = self._read()
         checksums = {key: zlib.crc32(data) for key, data in _without_buffers(values).items()}
         for key, value in large.items():
-            node = pack(value, key, lambda path, tensor: str(checksum(tensor)))
-            checksums[key] = zlib.crc32(encode(node))
+            checksums[key] = zlib.crc32(encode(with_checksums(value, key)))
         modules = self._buffers().items()
         saved = {f"{n}.{k}": its for n, m in modules for k, its in m.large_fields().items()}
         buffers = [key for key in saved if saved[key]]

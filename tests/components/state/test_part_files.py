@@ -31,6 +31,9 @@ from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join,
 from tests.components.state.writing import writer_of
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
+RECIPE = (
+    (disk.ROOT / "docs/reference/checkpoints.md").read_text().split("```")[1].removeprefix("python")
+)
 
 
 def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> Protected:
@@ -68,9 +71,9 @@ def written_and_loaded(process: int, directory: Path) -> list[Bits]:
     found, path = [bits(state_of(model, optimizer))], write_step_1(state, directory)
     if join(directory, "fewer", [0, 1, 2], process) is not None:
         for model in (fsdp(2, 3), net(3)):
-            loaded = state_of(model, train(model, 1))
-            dcp.load(loaded, storage_reader=dcp.HuggingFaceStorageReader(path))
-            found.append(bits(loaded))
+            objects = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
+            exec(RECIPE.replace("runs/a/step-00000500", path), dict(objects))
+            found.append(bits(state_of(**objects)))
     return found
 
 

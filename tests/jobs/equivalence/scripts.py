@@ -27,6 +27,7 @@ from torch.utils.data import (
     default_collate,
 )
 
+from resilient import Protectable
 from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
 from tests.jobs.equivalence.recording import note_samples
 from tests.jobs.equivalence.table import row
@@ -503,6 +504,38 @@ def average_with_aliases(job):
                 mean.lerp_(live, 0.1)
     means = [mean.flatten() for mean, _ in average.pairs.values()]
     return {"model": model, "average": torch.cat(means)}
+
+
+class DeclaredAverage(Protectable):
+    def __init__(self, model):
+        self.weights = {name: its.detach().clone() for name, its in model.named_parameters()}
+        self.count = 1
+
+    def tensors(self):
+        return self.weights
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["count"]
+
+
+@row("rank=0,step=14", is_stopped=True)
+def declared_average_of_partly_frozen_shards(job):
+    model = net()
+    model[0].requires_grad_(False)
+    model = sharded(model)
+    optimizer, loader, average = adam(model), job.loader(Points(), 4), DeclaredAverage(model)
+    job.protect(model=model, optimizer=optimizer, loader=loader, more=SimpleNamespace(ema=average))
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            average.count += 1
+            for name, param in model.named_parameters():
+                average.weights[name].data.lerp_(param.data, 1 / average.count)
+    return {"model": model, "average": [whole(its) for its in average.weights.values()]}
 
 
 def fit_with_owners(job, model, *, size, average=None):

@@ -1,0 +1,111 @@
+"""An object of the script declares its tensors, and needs nothing else to follow any layout."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+import resilient
+from resilient.errors import ConfigError
+from resilient.state.protect import Protected
+from resilient_run.commands.export import read_object
+from tests.components.ranks import run_ranks
+from tests.components.state import test_protect_sharded as sharded
+from tests.components.state.test_protect_sharded import BEGINNING, Entries, net, refusal
+
+
+class Average(resilient.Protectable):
+    def __init__(self, model: nn.Module) -> None:
+        self.weights = {name: its.detach().clone() for name, its in model.named_parameters()}
+        self.num_updates = 0
+
+    @torch.no_grad()
+    def update(self, model: nn.Module) -> None:
+        self.num_updates += 1
+        for name, param in model.named_parameters():
+            self.weights[name].lerp_(param, 1 / (1 + self.num_updates))
+        self.weights[name] = self.weights[name].clone()  # a script may replace a tensor
+
+    def tensors(self) -> dict[str, Tensor]:
+        return self.weights
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"num_updates": self.num_updates}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.num_updates = state["num_updates"]
+
+
+def objects_of(model: nn.Module) -> dict[str, Any]:
+    return {"model": model, "adam": torch.optim.Adam(model.parameters()), "mean": Average(model)}
+
+
+def step(model: nn.Module, adam: torch.optim.Optimizer, mean: Average) -> None:
+    sharded.backward(model)
+    adam.step()
+    adam.zero_grad()
+    mean.update(model)
+
+
+def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
+    entries, point = Entries(rank), BEGINNING
+    entries.state.context.checkpoint_directory = str(directory)
+    for mesh in ((1, 2, 1), (1, 2, 1), None, (1, 2, 1)):
+        objects = objects_of(sharded.sharded_net() if mesh else net())
+        first = entries.enter(mesh, point, **objects)
+        for number in range(first + 1, first + 5):
+            step(**objects)
+            entries.state.commit(number)
+        weights = objects["mean"].weights
+        assert all(entries.state.live.keeps(list(weights.values()))), "a commit has copied them"
+        entries.state.disk.persist(number, str(directory))
+        point = entries.leave()
+    return {name: its.full_tensor() for name, its in weights.items()}
+
+
+def test_declared_tensors_are_resharded_and_exported(tmp_path) -> None:
+    objects = objects_of(net())
+    for _ in range(16):
+        step(**objects)
+    results = run_ranks(tmp_path, 2, through_layouts, tmp_path)
+    for weights in (*results, read_object(tmp_path / "step-00000016", "mean")[1]):
+        torch.testing.assert_close(weights, objects["mean"].weights, rtol=0, atol=0)
+
+
+def with_other_values(rank: int) -> list[str]:
+    entries, objects = Entries(rank), objects_of(net())
+    entries.enter(None, **objects)
+    equal = refusal(entries.state.replicas.compare_ranks)
+    objects["mean"].num_updates = rank
+    return [equal, refusal(entries.state.replicas.compare_ranks)]
+
+
+def test_values_that_differ_between_the_ranks_are_refused(tmp_path) -> None:
+    for equal, different in run_ranks(tmp_path, 2, with_other_values):
+        assert not equal and "mean.state_dict() differs between the ranks" in different
+
+
+def test_what_a_restore_could_not_repeat_is_refused() -> None:
+    class Incomplete(resilient.Protectable):
+        state_dict = dict
+
+    class Copying(Average):
+        def tensors(self) -> dict[str, Tensor]:
+            return {name: its.clone() for name, its in self.weights.items()}
+
+    state, objects = Protected(), objects_of(net())
+    alone = {"resume_point": BEGINNING, "rank": 0, "world_size": 1}
+    with pytest.raises(ConfigError, match=r"lacks load_state_dict\(\)"):
+        state.protect({"other": Incomplete()}, **alone)
+    with pytest.raises(ConfigError, match="returns new tensors"):
+        state.protect({"other": Copying(net())}, **alone)
+    state.protect(objects, **alone)
+    for number in (1, 2, 3):
+        state.commit(number)
+    objects["mean"].weights["late"] = torch.ones(1)
+    with pytest.raises(ConfigError, match=r"mean\.late was added"):
+        state.commit(4)
