@@ -426,7 +426,7 @@ class TrainCall:
         protected, point = self.context.protected, self.generation_context.resume_point
         if self.generation_context.world_size > 1:
             return False
-        parts = protected.sources.newest_parts(point.step, point.sharding_id).values()
+        parts = protected.sources.parts_of(point)
         old = protected.live.placement, *(its.manifest.placement for its in parts)
         return any(its.has_mesh for its in old)
 

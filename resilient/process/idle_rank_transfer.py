@@ -44,11 +44,11 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
         resume_point: the resume point of the generation.
     """
     pair = _pair(store, donor, 0, state)
-    parts = state.sources.newest_parts(resume_point.step, resume_point.sharding_id)
+    parts = state.sources.parts_of(resume_point)
     offered = Metadata({_RECORDS: state.rank_state.offer(resume_point.step)})
     records = Part(Manifest(resume_point.step), offered, {})
     state.rank_state.borrowed.clear()  # the agent lends them again
-    for part in [*parts.values(), records]:
+    for part in [*parts, records]:
         copy_parts({0: part}, _ROUTES, pair)
     pair.host.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
 

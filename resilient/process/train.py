@@ -62,6 +62,7 @@ from resilient.protocol.model import (
     ResumeKind,
     ResumePoint,
     StateCopy,
+    Version,
 )
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
@@ -678,7 +679,8 @@ class _Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
         client, context, self._rank = self._client, self._context, start.rank
-        self._include_sections(start.resume_point.step, start.resume_point.num_sections)
+        self._note_version(start.resume_point.version)
+        context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(client.take_lent_records())
         needs_new = preamble.is_stale(start) or (start.in_new_process and self._has_entered)
         if needs_new and self._can_start_again:
@@ -725,9 +727,9 @@ class _Worker:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
-    def _include_sections(self, step: int, num_sections: int) -> None:
-        """End the section in whose vote this rank was interrupted, if another rank has ended it."""
-        if self._context.protected.sections.include(step, num_sections):
+    def _note_version(self, version: Version) -> None:
+        """Let a section not count as interrupted if the job continues or ends with its version."""
+        if self._context.protected.sections.has_prepared(version):
             self._context.interrupted_section_step = -1
 
     def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
@@ -808,7 +810,7 @@ class _Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-        self._include_sections(order.resume_point.step, order.resume_point.num_sections)
+        self._note_version(order.resume_point.version)
         self._context.protected.rank_state.borrowed.extend(client.take_lent_records())
         check = functools.partial(self._context.check, order.generation)
         try:
@@ -1046,7 +1048,7 @@ class _Worker:
             client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
             return
         client.page.act(Activity.PERSISTING)
-        self._include_sections(order.step, order.num_sections)
+        self._note_version(order.copies[0].version)
         try:
             request = DiskRequest(
                 checkpoints.directory,

@@ -681,21 +681,19 @@ class Persist(Message, frozen=True):
     Persisted.
 
     Attributes:
-        sharding_id: the sharding metadata of the copy; see StateCopy.
-        shards: the shards that the worker writes. Without any, it only writes the small state of
-            the ranks of its node.
+        copies: one copy for each shard that the worker writes, all of the same version. Without
+            any, it only writes the small state of the ranks of its node.
         attempt: only shards of the same attempt are combined into a checkpoint.
-        from_memory: prefer the memory checkpoint of the node to the state of the worker.
-        num_sections: see `ResumePoint`.
     """
 
     worker: Worker
     step: int
-    sharding_id: int = 0
-    shards: tuple[int, ...] = (0,)
+    copies: tuple[StateCopy, ...]
     attempt: int = 0
-    from_memory: bool = False
-    num_sections: int = 0
+
+    @property
+    def shards(self) -> tuple[int, ...]:
+        return tuple(its.shard for its in self.copies)
 
 
 class ScanCheckpoints(Message, frozen=True):

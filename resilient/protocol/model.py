@@ -11,7 +11,7 @@ from collections.abc import Iterable, KeysView
 from enum import Enum
 from functools import cached_property
 from math import prod
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -386,6 +386,23 @@ class ResumeKind(Enum):
     DISK = "disk"  # the newest complete checkpoint on disk has the state
 
 
+class Version(NamedTuple):
+    """A point in the history of the state. A later point compares as larger.
+
+    Attributes:
+        step: number of committed steps.
+        num_sections: number of sections that have ended after this step.
+    """
+
+    step: int
+    num_sections: int = 0
+
+    @classmethod
+    def last_of(cls, step: int) -> Version:
+        """Return an upper bound for the versions of a step."""
+        return cls(step, 1 << 31)
+
+
 class ResumePoint(Struct, frozen=True):
     """A resume point: the step from which a generation continues, and the ranks that have its
     state.
@@ -400,12 +417,14 @@ class ResumePoint(Struct, frozen=True):
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
             has any of the shards is a source rank.
         mismatch: the job returns to this step because the states of the ranks differed.
-        num_sections: the most sections after this step that a source rank has ended.
+        num_sections: see `Version`. It is 0 unless kind is MEMORY.
         is_start: an earlier start of the job has made this step. The script may have other settings
             now.
         damaged_steps: newer checkpoints on disk that cannot be used.
         report_step: the ranks report when they have committed this many steps, as they do for their
             first step. The job has then passed the step of a fault. 0: nobody waits for that.
+        first_generation: the copies that older generations have made of this version are of a
+            branch that the job has given up.
     """
 
     kind: ResumeKind
@@ -419,6 +438,7 @@ class ResumePoint(Struct, frozen=True):
     is_start: bool = False
     damaged_steps: tuple[int, ...] = ()
     report_step: int = 0
+    first_generation: int = -1
 
     def __post_init__(self) -> None:
         check_spans(self.sources)
@@ -433,6 +453,15 @@ class ResumePoint(Struct, frozen=True):
     def source_ranks(self) -> tuple[int, ...]:
         """The ranks of `sources`, ascending."""
         return tuple(iterate(from_spans(self.sources)))
+
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.num_sections)
+
+    def is_in(self, state_copy: StateCopy) -> bool:
+        """Return whether a copy in memory has this state, or a shard of it."""
+        is_same = (state_copy.version, state_copy.sharding_id) == (self.version, self.sharding_id)
+        return is_same and state_copy.generation >= self.first_generation
 
 
 class Member(Struct, frozen=True):
@@ -568,32 +597,53 @@ class Plan(Struct, frozen=True, dict=True):
         return found
 
 
+SourceName: TypeAlias = Literal["live", "prepared", "copy", "memory", "disk"]
+
+DISTANCES: dict[SourceName, int] = {
+    "live": 0,  # the tensors with which a process has trained
+    "prepared": 0,  # the same after a section, in whose vote the process was interrupted
+    "copy": 0,  # a part that a process has borrowed
+    "memory": 1,  # a checkpoint in the memory of a node
+    "disk": 2,
+}
+"""How far each place is from the training. All places beyond 0 have checkpoints."""
+
+
 class StateCopy(Struct, frozen=True):
-    """A copy of the state that a worker can give.
+    """The label of a copy of the state, or of one shard. It is the same in every place.
 
     Attributes:
-        step: number of committed steps in the copy.
-        source: "live" (the parameters as they are now), "copy" (a shard that a donor has sent) or
-            "memory" (a checkpoint in the memory of the node).
+        step, num_sections: see `Version`.
+        source: the place of the copy; see DISTANCES.
         generation: the generation that restored or committed this state. A copy is useless if a
-            later generation continued from an older step. -1 means the generation of the report
+            later generation continued from an older version. -1 means the generation of the report
             that contains this copy.
         shard, num_shards: which part of the state the copy has. Ranks with the same part are
             replicas.
         sharding_id: identifies the sharding metadata (state/moving/sharding.py) that says which
             elements each shard has. Only shards with the same metadata make a complete state. 0:
             the job has no mesh, and the copy has the whole state.
-        num_sections: the number of sections after the step that the copy includes. It is 0 for a
-            memory checkpoint, because the agent does not read these.
     """
 
     step: int
-    source: str = "live"
+    source: SourceName = "live"
     generation: int = -1
     shard: int = 0
     num_shards: int = 1
     sharding_id: int = 0
     num_sections: int = 0
+
+    @property
+    def version(self) -> Version:
+        return Version(self.step, self.num_sections)
+
+    @property
+    def is_live(self) -> bool:
+        return self.source == "live"
+
+    @property
+    def distance(self) -> int:
+        return DISTANCES[self.source]
 
     def of(self, generation: int) -> StateCopy:
         """Return the copy with this generation, if the report has not named one."""

@@ -26,6 +26,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
+from resilient.protocol.model import StateCopy
+
 MAX_SHARDS = 128
 SLOTS_PER_SHARD = 5
 MAX_SLOTS = MAX_SHARDS * SLOTS_PER_SHARD
@@ -34,7 +36,7 @@ WRITER_SILENCE_S = 10.0
 
 _HEADER_BYTES = 1 << 17
 _SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written parts take memory.
-_RECORD_WORDS = 8  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
+_RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
 # each slot. _TO_SEND and _SENT contain numbers of checkpoints.
@@ -75,7 +77,7 @@ class MemoryCheckpoint(NamedTuple):
         step: the number of committed steps.
         generation: the generation that committed the step.
         num_bytes: size of the checkpoint.
-        shard, num_shards, sharding_id: see `StateCopy`.
+        shard, num_shards, sharding_id, num_sections: see `StateCopy`.
         slot: index of its slot.
     """
 
@@ -86,11 +88,17 @@ class MemoryCheckpoint(NamedTuple):
     shard: int
     num_shards: int
     sharding_id: int
+    num_sections: int
     slot: int
 
     @property
-    def version(self) -> tuple[int, int]:
-        """The generation and the step, which all shards of a checkpoint have in common."""
+    def label(self) -> StateCopy:
+        shard = self.shard, self.num_shards, self.sharding_id
+        return StateCopy(self.step, "memory", self.generation, *shard, self.num_sections)
+
+    @property
+    def turn(self) -> tuple[int, int]:
+        """The generation and the step, which order the checkpoints by when the ranks began them."""
         return self.generation, self.step
 
 

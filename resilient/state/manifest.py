@@ -21,7 +21,7 @@ from msgspec import Meta, Struct
 from torch import Tensor
 
 from resilient.errors import ConfigError
-from resilient.protocol.model import StateCopy
+from resilient.protocol.model import SourceName, StateCopy
 from resilient.state.boxes import MeshAxis, Span, spans_of
 from resilient.state.encoding import Node, dtype_name, dtype_of
 from resilient.torch_private.tensors import is_dtensor, local_tensor, split_factor_of
@@ -163,8 +163,8 @@ class Placement(Struct, frozen=True):
     def has_mesh(self) -> bool:
         return self.division is Division.MESH
 
-    def state_copy(self, step: int, source: str, num_sections: int = 0) -> StateCopy:
-        """Return the description of this part for the leader."""
+    def state_copy(self, step: int, source: SourceName, num_sections: int) -> StateCopy:
+        """Return the label of a copy of this part."""
         shard = self.shard, self.num_shards, self.sharding_id
         return StateCopy(step, source, self.generation, *shard, num_sections)
 

@@ -79,8 +79,8 @@ class Protected:
         self.result = KeptResult(context, live, self.replay)
         self.memory = MemorySaver(context, live)
         self.sections = SectionCommit(context, live, self.replay, self.result, self.memory)
-        self.sources = Sources(context, live)
-        self.disk = DiskSaver(context, live, self.memory, self.sections, self.sources)
+        self.sources = Sources(context, live, self.sections)
+        self.disk = DiskSaver(context, live, self.memory, self.sources)
         self.replicas = Replicas(context, live, self.memory, self.disk)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
         self._hooks: list[Any] = []
@@ -127,7 +127,7 @@ class Protected:
         self.memory.stop()
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
-        self.sections.include(resume_point.step, resume_point.num_sections)
+        self.sections.include(resume_point.version)
         for param in registry.parameters.values():
             param.grad = None
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
@@ -184,7 +184,7 @@ class Protected:
         self.replicas.check_mesh(snapshot)
 
     def state_copies(self) -> tuple[StateCopy, ...]:
-        """Return the copies that this process can give, newest first, and leave the generation.
+        """Return the copies that this process can give, and leave the generation.
 
         It also releases the user's objects, which may keep the process groups of the generation
         open.

@@ -132,7 +132,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
         assert checkpoints.is_writing_to_disk()
         took_s = time.perf_counter() - began_s
         memory.release(0)
-    copy = checkpoints.read(checkpoints.find(3)[0]).part.snapshot()
+    copy = checkpoints.open(next(its for its in checkpoints.labels() if its.step == 3)).snapshot()
     checkpoints._unmap([0])
     memory.close()
     assert copy.parameters.keys() == tensors.keys()

@@ -60,8 +60,8 @@ MUTANTS = {
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
-        "resilient/state/keeping/memory.py",
-        old="checkpoints.erase_after(step)",
+        "resilient/state/keeping/resumption.py",
+        old="checkpoints.erase_after(point.version)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
     ),
@@ -73,7 +73,7 @@ MUTANTS = {
     ),
     "a restored optimizer uses the memory of the checkpoint": Mutant(
         "resilient/state/moving/restore.py",
-        old="if offer and offer.is_in_memory:",
+        old='if offer and offer.source == "memory":',
         new="if False:",
         killer=PROTECT + "test_a_restored_optimizer_does_not_follow_the_slot_of_its_checkpoint",
     ),

@@ -162,8 +162,9 @@ def show_effect(effect: ev.Effect) -> str:
             return f"exclude {show_slot(slot)}"
         case ev.ScanCheckpoints(worker, damaged_steps):
             return f"scan-checkpoints {show_worker(worker)}{show_damaged(damaged_steps)}"
-        case ev.Persist(worker, step, shards=shards, from_memory=from_memory):
-            how = " from memory" * from_memory + " small state only" * (not shards)
+        case ev.Persist(worker, step, copies):
+            from_memory = any(its.source == "memory" for its in copies)
+            how = " from memory" * from_memory + " small state only" * (not copies)
             return f"persist {show_worker(worker)} {step}{how}"
         case ev.Close(workers, outcome):
             how = f" ({outcome.value})" * (outcome is not Outcome.DONE)

@@ -89,6 +89,7 @@ class Mutant:
         has_disk: all of its runs have a checkpoint directory with its faults, and may get the
             notice of a stop. Otherwise none has these faults, which end many jobs early.
         has_machines: all of its runs have one broken machine, or one bug that looks like it.
+        num_sections: the number of sections after each step in all of its runs.
     """
 
     name: str
@@ -100,6 +101,7 @@ class Mutant:
     has_mesh: bool
     has_disk: bool
     has_machines: bool
+    num_sections: int
 
     def violation(self, seed: int) -> Violation | None:
         num_nodes = self.nodes[seed % len(self.nodes)]
@@ -110,7 +112,11 @@ class Mutant:
         # A job that may train on fewer ranks meets more faults before it ends.
         config = replace(drawn.config, min_world_size=drawn.config.min_world_size or 1)
         chosen = dataclasses.replace(
-            drawn, config=config, memory_steps=self.memory_steps, parallel=parallel
+            drawn,
+            config=config,
+            memory_steps=self.memory_steps,
+            parallel=parallel,
+            num_sections=self.num_sections,
         )
         if self.has_disk:
             config = replace(config, persists=True)
@@ -142,13 +148,14 @@ def mistake(
     has_mesh: bool = False,
     has_disk: bool = False,
     has_machines: bool = False,
+    num_sections: int = 0,
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
         patches = tuple((where, key, _stands_in(broken, where, key)) for where, key in places)
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        job = nodes, memory_steps, has_mesh, has_disk, has_machines
+        job = nodes, memory_steps, has_mesh, has_disk, has_machines, num_sections
         mutant = MUTANTS[name] = Mutant(name, told, patches, seed, *job)
         return mutant
 
@@ -369,7 +376,7 @@ def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.
 @mistake((failover, "resume"), seed=123)
 def new_leader_forgets_what_was_abandoned(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know from which steps older generations continued."""
-    return _forgets(resume_steps=())(*arguments, **keywords)
+    return _forgets(resumed_from=())(*arguments, **keywords)
 
 
 @mistake((failover, "resume"), seed=8)
@@ -637,7 +644,7 @@ def asks_for_nodes_without_progress(
     """A job that makes no progress ends with exit code 68, and not with 70."""
     verdict = right(state)
     is_stuck = verdict.outcome is Outcome.UNRECOVERABLE
-    return dataclasses.replace(verdict, outcome=Outcome.NODE_LOST) if is_stuck else verdict
+    return verdict._replace(outcome=Outcome.NODE_LOST) if is_stuck else verdict
 
 
 # ---------------------------------------------------------------- memory checkpoints
@@ -668,7 +675,7 @@ def uses_an_abandoned_memory_checkpoint(
     right: _InMemory, state: JobState, chosen: Membership
 ) -> Any:
     """The job uses a memory checkpoint, although a later generation began before its step."""
-    return right(replace(state, resume_steps=()), chosen)
+    return right(replace(state, resumed_from=()), chosen)
 
 
 # ---------------------------------------------------------------- meshes
@@ -676,22 +683,22 @@ def uses_an_abandoned_memory_checkpoint(
 _MESH: dict[str, Any] = {"memory_steps": 4, "has_mesh": True}
 
 
-@mistake((resume_points, "_by_step"), seed=0, **_MESH)
+@mistake((resume_points, "_by_version"), seed=0, **_MESH)
 def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
     """A shard of an older step takes the place of a lost shard."""
     there = right(held, **keywords)
     for new, old in permutations(there, 2):
-        if old.sharding_id == new.sharding_id and old.step < new.step:
+        if old.sharding_id == new.sharding_id and old.version < new.version:
             there[new] = there[old] | there[new]
     return there
 
 
-@mistake((resume_points, "_by_step"), seed=21, **_MESH)
+@mistake((resume_points, "_by_version"), seed=21, **_MESH)
 def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
     """A shard of another mesh takes the place of a lost shard with the same number."""
     there = right(held, **keywords)
     for one, other in permutations(there, 2):
-        if one.step == other.step:
+        if one.version == other.version:
             fitting = {i: ranks for i, ranks in there[other].items() if i < one.num_shards}
             there[one] = fitting | there[one]
     return there
@@ -716,6 +723,25 @@ def forgets_the_peer_checkpoints(
         or its.shard in plan.ranks_on(event.node)
     )
     right(draft, replace(event, state_copies=tuple(kept)))
+
+
+# ---------------------------------------------------------------- sections
+
+
+@mistake((resume_points, "_by_version"), seed=0, num_sections=1, memory_steps=1, has_mesh=True)
+def mixes_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
+    """A shard from before a section takes the place of a lost shard."""
+    there = right(held)
+    for new, old in permutations(there, 2):
+        if new == old._replace(version=(old.version.step, old.version.num_sections + 1)):
+            there[new] = there[old] | there[new]
+    return there
+
+
+@mistake((resume_points, "_by_version"), seed=5, num_sections=1, **_MESH)
+def ignores_prepared_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
+    """A rank that was interrupted in a vote does not follow those that have ended the section."""
+    return right((ranks, [h for h in what if h.source != "prepared"]) for ranks, what in held)
 
 
 # ---------------------------------------------------------------- the last write

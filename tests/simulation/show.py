@@ -30,7 +30,9 @@ def show(value: object) -> str:
             return str(value.value)
         case StateCopy():
             part = f"/{value.shard}of{value.num_shards}" if value.num_shards > 1 else ""
-            return f"{value.step}{part}@{value.generation}"
+            sections = f"+{value.num_sections}" if value.num_sections else ""
+            place = "" if value.source == "live" else f" {value.source}"
+            return f"{value.step}{sections}{part}@{value.generation}{place}"
         case Plan():
             return _show_plan(value)
         case ErrorInfo():
@@ -48,6 +50,7 @@ def _show_plan(plan: Plan) -> str:
     ranks = " ".join(f"{show(m.worker)}:{m.slot.local_rank}" for m in plan.members)
     point = plan.resume_point
     text = f"{plan.generation}[{ranks}] {point.kind.value} {point.step}"
+    text += f"+{point.num_sections}" if point.num_sections else ""
     text += f" from {','.join(map(str, point.source_ranks))}" if point.source_ranks else ""
     text += f" damaged {show(point.damaged_steps)}" if point.damaged_steps else ""
     text += f" mesh {show(plan.mesh)}" if plan.mesh else ""

@@ -58,6 +58,15 @@ def test_without_faults_it_trains_to_the_end_in_one_generation(num_nodes: int) -
     assert result.num_generations == 1
 
 
+@pytest.mark.parametrize("seeds", [range(8), slow(range(8, 40)), nightly(range(40, 150))], ids=str)
+@pytest.mark.parametrize("parallel", [None, *fl.MESHES[:2]], ids=["whole", "shards", "replicas"])
+def test_faults_between_sections_break_no_promise(parallel: Any, seeds: range) -> None:
+    for seed in seeds:
+        job = {"parallel": parallel, "num_sections": 1 + seed % 2, "memory_steps": seed % 3}
+        result = run(seed, chosen=dataclasses.replace(fl.settings(seed, 2), **job))
+        assert result.violation is None, (seed, result.violation)
+
+
 def new_seeds() -> Iterator[Any]:
     """Yield the cases of the night. No two nights share a seed, and none has a fixed seed."""
     first = FIRST_NEW_SEED

@@ -6,6 +6,7 @@ The faults are given, so each case also shows which outcome the job must have.
 from __future__ import annotations
 
 import dataclasses
+import re
 from typing import Any
 
 import pytest
@@ -43,7 +44,7 @@ def test_a_job_is_done_only_if_the_disk_gets_room_in_time(
 
 def test_a_stop_writes_the_memory_checkpoint_if_all_ranks_die() -> None:
     told = trace(Outcome.DRAINED, InjectedFault("wipe", 29.99), DRAIN, memory_steps=4)
-    assert "from_memory=True" in told and "is on disk" in told
+    assert re.search(r"Persist\b.* copies=\(\S+ memory\)", told) and "is on disk" in told
 
 
 @pytest.mark.parametrize("reaction", ["returns", "raises", "ignores"])

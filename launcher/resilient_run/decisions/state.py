@@ -39,6 +39,7 @@ from resilient.protocol.model import (
     StateCopy,
     Status,
     Symptom,
+    Version,
     Wait,
     WaitKind,
     Worker,
@@ -214,9 +215,9 @@ class Durable(Struct, frozen=True, kw_only=True):
             and agents still remember it. So up to this step, only a new look at the disk counts.
         is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
         in_memory: the complete checkpoints in the memory of each node.
-        resume_steps: (generation, step) of the resume points so far. If a generation resumed from a
-            step, all later steps of older generations were given up. Entries that rule out nothing
-            more are removed. So the first entry has the step from which this start has begun.
+        resumed_from: the generation and the version of each resume point so far. All later versions
+            of older generations were given up. Entries that rule out nothing more are removed. So
+            the first entry has the step from which this start has begun.
         mismatch: why the state of all ranks was discarded. The next committed step resets it.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
@@ -259,7 +260,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     doubted_step: int = 0
     is_young: bool = False
     in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
-    resume_steps: tuple[tuple[int, int], ...] = ()
+    resumed_from: tuple[tuple[int, Version], ...] = ()
     mismatch: Mismatch | None = None
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
@@ -470,7 +471,7 @@ class JobState(Durable, frozen=True):
     @property
     def has_trained(self) -> bool:
         """Whether this start of the job has committed a step."""
-        return bool(self.resume_steps) and self.committed_step > self.resume_steps[0][1]
+        return bool(self.resumed_from) and self.committed_step > self.resumed_from[0][1].step
 
     @property
     def doubts_disk(self) -> bool:
@@ -544,11 +545,17 @@ class JobState(Durable, frozen=True):
     def is_continued(self, state_copy: StateCopy) -> bool:
         """Return whether the job has continued from the state in this copy.
 
-        A later generation may have resumed from an older step. Then the copy is of a branch that
+        A later generation may have resumed from an older version. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters.
         """
-        step, generation = state_copy.step, state_copy.generation
-        return all(step <= resumed for later, resumed in self.resume_steps if later > generation)
+        return state_copy.generation >= self.first_generation_of(state_copy.version)
+
+    def first_generation_of(self, version: Version) -> int:
+        """Return the last generation that has begun before this version, or -1."""
+        for generation, resumed in reversed(self.resumed_from):
+            if resumed < version:
+                return generation
+        return -1
 
     def memory_of(self, node: str) -> tuple[StateCopy, ...]:
         """Return the memory checkpoints of the node, without those that the job has given up."""

@@ -120,8 +120,8 @@ class PeerReceiver:
         pair = slots_of(index).received
         with self._lock:
             self._owners[pair] = connection
-        held = {its.slot: its.version for its in memory.checkpoints() if its.slot in pair}
-        if sent.version in held.values():
+        held = {its.slot: its.turn for its in memory.checkpoints() if its.slot in pair}
+        if sent.turn in held.values():
             return _STORED  # the sender has missed the earlier confirmation
         slot = next((slot for slot in pair if slot not in held), None)
         if slot is None:

@@ -702,19 +702,7 @@ class WorkerPool:
         found = self._memory.checkpoints()
         if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
             found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
-        state_copies = tuple(
-            StateCopy(
-                its.step,
-                "memory",
-                its.generation,
-                its.shard,
-                its.num_shards,
-                sharding_id=its.sharding_id,
-            )
-            for its in found
-            # A shard without a sharding id is a copy that is meant only for the disk.
-            if its.num_shards == 1 or its.sharding_id
-        )
+        state_copies = tuple(its.label for its in found)
         if state_copies != self._reported_checkpoints:
             self._reported_checkpoints = state_copies
             self._see(ev.CheckpointsInMemory(self.options.node, state_copies))
@@ -803,8 +791,8 @@ class WorkerPool:
             if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
             if checkpoint.num_shards == 1 or plan.num_nodes == 1
         ]
-        num_here = Counter(version for version, _ in {(its.version, its.shard) for its in found})
-        in_memory = [its.step for its in found if num_here[its.version] == its.num_shards]
+        num_here = Counter(turn for turn, _ in {(its.turn, its.shard) for its in found})
+        in_memory = [its.step for its in found if num_here[its.turn] == its.num_shards]
         of_all_nodes = self._memory.whole_steps()  # only the ranks know what other nodes have
         in_memory += [of_all_nodes["memory"]] if "memory" in of_all_nodes else []
         return {

@@ -9,7 +9,7 @@ Each of them uses only those above it. Their methods are called from the trainin
     result.py       sets the result of a training aside
     memory.py       makes the memory checkpoints
     sections.py     adds the changes of a section to the committed step
-    sources.py      finds the parts of a step that this process can give
+    sources.py      lists and opens the copies that this process can give
     disk.py         makes the checkpoints on disk
     replicas.py     finds out whether the ranks have the same state
     resumption.py   loads the resume point into the objects of a new generation

@@ -9,8 +9,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-import msgspec
-
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.protocol.activity import Activity
 from resilient.protocol.events import Persist
@@ -18,7 +16,6 @@ from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
-from resilient.state.keeping.sections import SectionCommit
 from resilient.state.keeping.sources import Sources
 from resilient.state.parts import Part
 from resilient.state.places import checkpoint_writer
@@ -51,17 +48,14 @@ class DiskSaver:
         context: RankContext,
         live: LiveState,
         memory: MemorySaver,
-        sections: SectionCommit,
         sources: Sources,
     ) -> None:
         self._context = context
         self._live = live
         self._memory = memory
-        self._sections = sections
         self._sources = sources
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
-        self._persisted_step = -1  # the newest step that `persist` has begun to write
 
     def enter(self, resume_point: ResumePoint) -> None:
         """Choose the ranks that write checkpoints, and remove files that are no longer valid.
@@ -72,7 +66,6 @@ class DiskSaver:
         shards = [shard for _, shard in context.places]
         self._writes = context.rank == shards.index(shards[context.rank])
         self._publishes = context.rank == shards.index(0)
-        self._persisted_step = -1
         if (directory := context.checkpoint_directory) is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
@@ -115,7 +108,6 @@ class DiskSaver:
             waits: the rank writes the state itself, even if there is memory for a copy.
         """
         context, live = self._context, self._live
-        disk, checkpoints = checkpoint_writer, context.memory_checkpoints
         context.checkpoint_directory = directory
         request = DiskRequest(
             directory,
@@ -127,33 +119,17 @@ class DiskSaver:
             keep_every=keep_every,
             num_sections=live.rank_state.num_sections,
         )
-        live.rank_state.leave_in_background(disk, directory, step)
-        is_again, self._persisted_step = self._persisted_step == step, step
+        live.rank_state.leave_in_background(checkpoint_writer, directory, step)
         if waits:
             if self._writes:
                 self._write_without_copy(request, step)
-        elif is_again and live.placement.num_shards > 1:
-            self._persist_shard_again(request, step)
         elif self._writes:
             if not self._memory.copy(step, request) and live.has_step(step):
                 self._write_without_copy(request, step)
         elif live.placement.num_shards == 1:
             self._memory.copy(step)
-        elif checkpoints is not None:
-            live.rank_state.pin(step, checkpoints.steps())
-
-    def _persist_shard_again(self, request: DiskRequest, step: int) -> None:
-        """Write a shard after a section. No recovery uses this copy, which has no sharding id,
-        because other shards of the step may be in memory without the section."""
-        live = self._live
-        checkpoints = self._context.memory_checkpoints
-        if not self._writes or not live.has_step(step):
-            return
-        label = msgspec.structs.replace(live.placement.state_copy(step, "memory"), sharding_id=0)
-        if checkpoints is not None and checkpoints.begin(label, live.part_to_store(step), request):
-            self._memory.wait_if_written_early(step)
         else:
-            self._write_without_copy(request, step)
+            self._memory.pin(step)
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False
@@ -175,8 +151,7 @@ class DiskSaver:
         disk, step = checkpoint_writer, order.step
         self._context.checkpoint_directory = request.directory
         self._context.wait_for_writer()
-        self._sections.include(step, order.num_sections)
-        if disk.is_superseded(request.directory, step, order.num_sections):
+        if disk.is_superseded(request.directory, *order.copies[0].version):
             return
         for number, (its, part) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
@@ -191,18 +166,14 @@ class DiskSaver:
         Shard 0 comes last, because the publisher waits for all other shards.
         """
         step = order.step
-        parts = self._sources.newest_parts(step, order.sharding_id, from_memory=order.from_memory)
-        for shard in sorted(order.shards, reverse=True):
-            if shard not in parts:
-                raise CheckpointMissing(
-                    f"this process does not have shard {shard} of step {step}", step=step
-                )
-            placement, record = parts[shard].manifest.placement, parts[shard].metadata.record
+        for label in sorted(order.copies, key=lambda its: -its.shard):
+            part = self._sources.open(label)
+            placement, record = part.manifest.placement, part.metadata.record
             rank, num_sections = record_of(record).rank, record_of(record).num_sections
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
-            its = request._replace(shard=shard, num_sections=num_sections)
+            its = request._replace(shard=label.shard, num_sections=num_sections)
             its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
-            yield its, self._live.frozen.identify(parts[shard])
+            yield its, self._live.frozen.identify(part)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""

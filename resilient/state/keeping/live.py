@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.protocol.model import ResumeKind
+from resilient.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.state.fingerprint import checksum
 from resilient.state.keeping.context import RankContext
@@ -29,7 +29,12 @@ from resilient.state.moving import shard_checks
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
 from resilient.state.places.frozen import FrozenParameters
-from resilient.state.small.rank_state import RankSnapshot, RankState, is_comparison_due
+from resilient.state.small.rank_state import (
+    RankSnapshot,
+    RankState,
+    is_comparison_due,
+    num_sections_in,
+)
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
@@ -121,7 +126,15 @@ class LiveState:
 
     def part(self, step: int) -> Part:
         """Return the state with which this process has trained, as a part; see `snapshot`."""
-        return as_part(self.snapshot(step), structs.replace(self._names, placement=self.placement))
+        return self.part_of(self.snapshot(step))
+
+    def part_of(self, snapshot: StateSnapshot) -> Part:
+        """Return a snapshot of this process as a part."""
+        return as_part(snapshot, structs.replace(self._names, placement=self.placement))
+
+    def label_of(self, snapshot: StateSnapshot, source: SourceName) -> StateCopy:
+        """Return the label of a snapshot of this process."""
+        return self.placement.state_copy(snapshot.step, source, num_sections_in(snapshot.metadata))
 
     def part_to_store(self, step: int) -> Part:
         """Return `part` for a checkpoint, which keeps the frozen parameters apart."""

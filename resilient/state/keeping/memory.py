@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
+from resilient.protocol.model import ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.committed import CommittedState
 from resilient.state.gather import gather
@@ -48,7 +49,6 @@ class MemorySaver:
         context = self._context
         if (checkpoints := context.memory_checkpoints) is None:
             return
-        checkpoints.erase_after(step)
         options, rank, places = context.options, context.rank, context.places
         every = _common_interval([its.checkpoint_every for its in options])
         if context.verify_every and every:
@@ -63,7 +63,7 @@ class MemorySaver:
                 if record := predecessor.kept(other):
                     context.page.pin(other, record)
 
-    def begin(self, needed: tuple[int, int] | None) -> None:
+    def begin(self, needed: ResumePoint | None) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective.
 
         Args:
@@ -133,19 +133,31 @@ class MemorySaver:
         checkpoints = self._context.memory_checkpoints
         if checkpoints is None:
             return False
-        is_new = self._pinned_step != step or live.placement.num_shards > 1  # see `ShardSlots.disk`
-        if is_new:
-            self._pinned_step = step
-            live.rank_state.pin(step, checkpoints.steps())
+        is_sharded = live.placement.num_shards > 1
+        if is_sharded and request is None:
+            self._pinned_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
+        is_new = self.pin(step)
         is_wanted = request or (is_new and checkpoints.can_write)
         if not is_wanted or not live.has_step(step):
             return False
-        label = live.placement.state_copy(step, "memory")
-        has_begun = checkpoints.begin(label, live.part_to_store(step), request)
-        self.wait_if_written_early(step)
+        # A rank pins only one record for each step, and the first copy of the shards needs it. So a
+        # copy after a section would lack the small state of the replicas.
+        is_kept = is_new or not is_sharded
+        label = live.label_of(live.snapshot(step), "memory")
+        has_begun = checkpoints.begin(label, live.part_to_store(step), request, is_kept=is_kept)
+        self._wait_if_written_early(step)
         return has_begun
 
-    def wait_if_written_early(self, step: int) -> None:
+    def pin(self, step: int) -> bool:
+        """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""
+        checkpoints = self._context.memory_checkpoints
+        if checkpoints is None or self._pinned_step == step:
+            return False
+        self._pinned_step = step
+        self._live.rank_state.pin(step, checkpoints.steps())
+        return True
+
+    def _wait_if_written_early(self, step: int) -> None:
         """Wait for the copies if the script may change parameters before its optimizer step."""
         if self._live.known_writes.early or self._context.resume_point.step + FIRST_STEPS > step:
             self._context.wait_for_copies()

@@ -7,6 +7,7 @@ loop/result.py finds the moments for this.
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -133,8 +134,10 @@ class KeptResult:
         Only the objects of the runtime come from the later state. They know that the epoch is over.
         """
         assert self._result is not None and self._live.registry is not None
-        state = self._result.state
-        state.look()
+        self._result.state.look()
+        # The result may be the committed state, which must keep its version until a section ends.
+        state = copy(self._result.state)
+        self._result = self._result._replace(state=state)
         own = [
             name for name, its in self._live.registry.objects.items() if isinstance(its, Replicated)
         ]

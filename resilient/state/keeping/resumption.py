@@ -18,14 +18,12 @@ from resilient.state.keeping.changes import ScriptChanges
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
-from resilient.state.keeping.sources import Sources
+from resilient.state.keeping.sources import LoadedParts, Sources, StateSource, copies_in
 from resilient.state.manifest import Placement
-from resilient.state.moving.restore import Holdings, RankOptions, Restoration, offer_of
-from resilient.state.moving.routes import Offer
+from resilient.state.moving.restore import Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, find_owners
-from resilient.state.parts import Part
 from resilient.state.places import checkpoint_reader
 from resilient.state.small.rank_state import num_sections_in
 
@@ -52,7 +50,7 @@ class Resumption:
         self._memory = memory
         self._sources = sources
         self.loaded = 0, 0
-        self.needed: tuple[int, int] | None = None
+        self.needed: ResumePoint | None = None
 
     def load(
         self,
@@ -87,18 +85,21 @@ class Resumption:
         restoration = Restoration(registry, place, old_id, context.rank, group, link)
         holdings = self._sources.holdings(point)
         if on_disk is not None:
-            holdings.parts = self._read(restoration.shards_to_read(on_disk.num_shards), registry)
+            shards = restoration.shards_to_read(on_disk.num_shards)
+            holdings.copies = copies_in(self._read(shards, registry))
         holdings.record = None if is_initial else self._find_record(predecessor)
         restoration.describe(options, holdings)
         context.agree(restoration.options)
         context.divide(restoration.placement, restoration.shards)
+        if (checkpoints := context.memory_checkpoints) is not None:
+            checkpoints.erase_after(point.version)
         self._memory.enter(place.generation, point.step, predecessor)
         rank_state.begin_sending(point.step, predecessor)
         if is_initial:
             restoration.begin()
         else:
             self._restore(restoration, holdings, predecessor)
-        self.needed = (point.step, old_id or 0) if restoration.reads_memory else None
+        self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
 
@@ -139,7 +140,6 @@ class Resumption:
         if point.kind is ResumeKind.MEMORY:
             record = self._find_record(predecessor, num_sections)
             others = live.rank_state.offer(point.step, predecessor)
-            self._sources.erase_abandoned(point.step, num_sections)
         else:
             self.loaded = point.step, num_sections
             new_fields = live.rank_state.find_new_fields(snapshot) if point.is_start else []
@@ -159,17 +159,17 @@ class Resumption:
             context.directory(), context.resume_point.step
         ).placement
 
-    def _read(self, shards: Set[int], registry: ProtectedObjects) -> dict[Offer, Part]:
+    def _read(self, shards: Set[int], registry: ProtectedObjects) -> StateSource:
         """Read these shards of the resume point from disk."""
         context = self._context
-        point, parts = context.resume_point, {}
+        point, parts = context.resume_point, []
         for shard in sorted(shards):
             part = checkpoint_reader.load(context.directory(), point.step, shard, context.progress)
             if point.is_start:
                 part, changes = registry.fit_objects(part)
                 self._changes.note(changes)
-            parts[offer_of(part)._replace(generation=0)] = part
-        return parts
+            parts.append(part)
+        return LoadedParts("disk", parts)
 
     def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from resilient.protocol.model import Version
 from resilient.state.committed import EVERYTHING, CommittedState
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
@@ -97,20 +98,21 @@ class SectionCommit:
             live.committed = section.state
             self._memory.copy_section(section.step)
 
-    def include(self, step: int, num_sections: int) -> bool:
-        """End the section in whose vote this rank was interrupted, if another rank has ended it.
-        Otherwise forget it. Return whether it has ended.
+    def prepared(self) -> CommittedState | None:
+        """Return the state after the section in whose vote this rank was interrupted. None: there
+        is no such section, or the section or a later error has changed the tensors."""
+        section = self._section
+        return section.state if section and self._live.has_step(section.step) else None
 
-        Args:
-            step, num_sections: the state with which the job continues or ends.
-        """
-        live = self._live
-        section, self._section = self._section, None
-        if section is None or section.step != step:
-            return False
-        if record_of(section.record).num_sections != num_sections:
-            return False
-        live.rank_state.accept(step, section.record)
-        if live.has_step(step):  # else the section or a later error has changed the tensors
-            live.committed = section.state
-        return True
+    def has_prepared(self, version: Version) -> bool:
+        """Return whether this rank was interrupted in the vote for this version."""
+        its = self._section
+        return its is not None and (its.step, record_of(its.record).num_sections) == version
+
+    def include(self, version: Version) -> None:
+        """End the prepared section if the job continues with its version. Otherwise forget it."""
+        if self._section is not None and self.has_prepared(version):
+            self._live.rank_state.accept(version.step, self._section.record)
+            if self._live.has_step(version.step):
+                self._live.committed = self._section.state
+        self._section = None

@@ -1,93 +1,149 @@
-"""Finds the parts of a step that this process can give without reading the disk.
+"""The places from which this process can take a part of the state.
 
-These are its own part, the parts that it has borrowed, and those in the memory of its node. A rank
-may have the whole state, or only one *shard* of it; see parts.py. A step is useful only if all of
-its shards exist.
+Each place is a `StateSource`, which lists the labels of its copies, and opens one of them. No
+source decides which copy is used; protocol/resume_point.py does. So a new place needs such a class,
+and a name with a distance in DISTANCES. The source for the memory of the node, which also has the
+copies from the previous node, is `MemoryCheckpoints`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import partial
+from typing import Protocol
 
-from resilient.protocol.model import ResumePoint, StateCopy
-from resilient.protocol.node_memory import MemoryCheckpoint
+from msgspec.structs import replace
+
+from resilient.errors import CheckpointMissing
+from resilient.protocol.model import ResumePoint, SourceName, StateCopy
+from resilient.state.committed import CommittedState
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
-from resilient.state.moving.restore import Holdings, offer_of
-from resilient.state.moving.routes import Offer
+from resilient.state.keeping.sections import SectionCommit
+from resilient.state.moving.restore import Holdings
 from resilient.state.parts import Part
 from resilient.state.small.rank_state import num_sections_in
 
 
+class StateSource(Protocol):
+    """A place with copies of the state."""
+
+    def labels(self) -> list[StateCopy]:
+        """Return the labels of the copies that are complete and intact now."""
+
+    def open(self, label: StateCopy) -> Part:
+        """Return the part with one of these labels. No tensor is copied."""
+
+
+class OwnPart:
+    """The tensors with which this process has trained, before and after a prepared section."""
+
+    def __init__(self, live: LiveState, sections: SectionCommit) -> None:
+        self._live = live
+        self._sections = sections
+
+    def labels(self) -> list[StateCopy]:
+        return list(self._states())
+
+    def open(self, label: StateCopy) -> Part:
+        return self._live.part_of(self._states()[label].snapshot)
+
+    def _states(self) -> dict[StateCopy, CommittedState]:
+        live = self._live
+        states: dict[SourceName, CommittedState | None]
+        states = {"live": live.committed, "prepared": self._sections.prepared()}
+        return {
+            live.label_of(its.snapshot, name): its
+            for name, its in states.items()
+            if its and its.is_intact()
+        }
+
+
+class LoadedParts:
+    """Parts that this process has borrowed from another one, or has read from the disk."""
+
+    def __init__(self, name: SourceName, parts: Iterable[Part]) -> None:
+        self._parts: dict[StateCopy, Part] = {}
+        for part in parts:
+            manifest, num_sections = part.manifest, num_sections_in(part.metadata)
+            self._parts[manifest.placement.state_copy(manifest.step, name, num_sections)] = part
+
+    def labels(self) -> list[StateCopy]:
+        return list(self._parts)
+
+    def open(self, label: StateCopy) -> Part:
+        return self._parts[label]
+
+
 class Sources:
-    """The parts in this process, and in the memory of its node.
+    """All sources of this process.
 
     Attributes:
         borrowed: parts that idle processes, or the program before this one, have given to this
             process. They are kept until the next restore.
     """
 
-    def __init__(self, context: RankContext, live: LiveState) -> None:
+    def __init__(self, context: RankContext, live: LiveState, sections: SectionCommit) -> None:
         self._context = context
         self._live = live
+        self._own = OwnPart(live, sections)
         self.borrowed: list[Part] = []
 
-    def parts(self) -> list[Part]:
-        """Return the borrowed parts and then the own one, if it is intact. No tensor is copied."""
-        committed = self._live.committed
-        if committed is None or not committed.is_intact():
-            return [*self.borrowed]
-        return [*self.borrowed, self._live.part(committed.step)]
+    def _copies(self) -> dict[StateCopy, Callable[[], Part]]:
+        """Return the copies in all places except the disk, nearest first."""
+        sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
+        if (checkpoints := self._context.memory_checkpoints) is not None:
+            sources.append(checkpoints)
+        return copies_in(*sources)
 
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
-        """Return the copies for the leader, newest first, and the steps in the memory of the node
-        to which the job may return."""
-        found, checkpoints = [], self._context.memory_checkpoints
-        committed, placement = self._live.committed, self._live.placement
-        if committed is not None and committed.is_intact():
-            num_sections = num_sections_in(committed.snapshot.metadata)
-            found.append(placement.state_copy(committed.step, "live", num_sections))
-        found += [
-            its.manifest.placement.state_copy(
-                its.manifest.step, "copy", num_sections_in(its.metadata)
-            )
-            for its in self.borrowed
-        ]
+        """Return the copies for the leader, and the steps in the memory of the node to which the
+        job may return."""
+        found = [label for label in self._copies() if not label.distance]
+        checkpoints, placement = self._context.memory_checkpoints, self._live.placement
         in_memory: list[int] = []
         if checkpoints is not None and (not found or placement.num_shards > 1):
             # The leader knows the shards in the memory of each node, and chooses their readers.
-            if not placement.sharding_id and (whole := checkpoints.newest_whole()):
-                found.append(StateCopy(whole.step, "memory", whole.generation))
+            if not placement.sharding_id and (newest := checkpoints.newest_unsharded()):
+                found.append(newest.label)
             in_memory = checkpoints.steps()
-        return tuple(dict.fromkeys(found)), in_memory
+        return tuple(found), in_memory
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
-        holdings, step = Holdings(self.give_up, self._give_up_own), resume_point.step
-        # Without shards, the leader has chosen the ranks whose copies are valid.
+        holdings = Holdings(self.give_up, self._give_up_own)
+        # Without shards, the leader has chosen the ranks that give the state.
         if resume_point.sharding_id or self._context.rank in resume_point.source_ranks:
             if self._live.placement.sharding_id == resume_point.sharding_id:
                 holdings.shard = self._live.placement.shard
-            holdings.parts = self._parts_of(step, resume_point.sharding_id)
-            for its in self._in_memory(step, resume_point.sharding_id):
-                num_sections = num_sections_in(self._read_memory(its).metadata)
-                offer = Offer(its.shard, its.num_shards, its.generation, num_sections, False, True)
-                holdings.in_memory.setdefault(offer, partial(self._read_memory, its))
+            copies = self._copies().items()
+            holdings.copies = {label: read for label, read in copies if resume_point.is_in(label)}
         return holdings
 
-    def newest_parts(
-        self, step: int, sharding_id: int, *, from_memory: bool = False
-    ) -> dict[int, Part]:
-        """Return the newest part for each shard of a step that this process or its node has.
+    def parts(self) -> list[Part]:
+        """Return the borrowed parts and then the own one, which would end with this program."""
+        own = [self._own.open(label) for label in self._own.labels() if label.is_live]
+        return [*self.borrowed, *own]
 
-        Args:
-            from_memory: of two parts from the same generation, prefer the memory checkpoint.
+    def parts_of(self, resume_point: ResumePoint) -> list[Part]:
+        """Return one part for each shard of the resume point that this process can read."""
+        copies = reversed(self._copies().items())
+        nearest = {label.shard: read for label, read in copies if resume_point.is_in(label)}
+        return [read() for read in nearest.values()]
+
+    def open(self, label: StateCopy) -> Part:
+        """Return the part that the leader has chosen.
+
+        Raises:
+            CheckpointMissing: this process does not have it.
         """
-        own = list(self._parts_of(step, sharding_id).values())
-        in_memory = [self._read_memory(its) for its in reversed(self._in_memory(step, sharding_id))]
-        parts = own + in_memory if from_memory else in_memory + own
-        parts.sort(key=lambda part: part.manifest.placement.generation)
-        return {part.manifest.placement.shard: part for part in parts}
+        copies = self._copies()
+        # The own part has become a borrowed one if the worker has continued in a new process.
+        moved = (read for its, read in copies.items() if replace(its, source=label.source) == label)
+        if (read := copies.get(label) or next(moved, None)) is None:
+            text = f"this process does not have shard {label.shard} of step {label.step}"
+            raise CheckpointMissing(text, step=label.step)
+        return read()
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
@@ -97,25 +153,7 @@ class Sources:
         """Forget the own part, because the restore may overwrite its tensors."""
         self._live.committed = None
 
-    def erase_abandoned(self, step: int, num_sections: int) -> None:
-        """Erase the memory checkpoints with a section that only dead ranks have ended."""
-        for its in self._in_memory(step, 0):
-            assert self._context.memory_checkpoints is not None
-            if num_sections_in(self._read_memory(its).metadata) > num_sections:
-                self._context.memory_checkpoints.erase(its)
 
-    def _parts_of(self, step: int, sharding_id: int) -> dict[Offer, Part]:
-        """Return the parts of a step that are in this process."""
-        return {
-            offer_of(part, is_own=number == len(self.borrowed)): part
-            for number, part in enumerate(self.parts())
-            if (part.manifest.step, part.manifest.placement.sharding_id) == (step, sharding_id)
-        }
-
-    def _in_memory(self, step: int, sharding_id: int) -> list[MemoryCheckpoint]:
-        checkpoints = self._context.memory_checkpoints
-        return [] if checkpoints is None else checkpoints.find(step, sharding_id)
-
-    def _read_memory(self, checkpoint: MemoryCheckpoint) -> Part:
-        assert self._context.memory_checkpoints is not None
-        return self._context.memory_checkpoints.read(checkpoint).part
+def copies_in(*sources: StateSource) -> dict[StateCopy, Callable[[], Part]]:
+    """Return for each copy in these sources a function that opens it."""
+    return {label: partial(its.open, label) for its in sources for label in its.labels()}

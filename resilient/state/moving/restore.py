@@ -4,7 +4,7 @@ Every job takes this one path, whatever its layout, and wherever its state comes
 
 1. **Describe.** Each rank tells all others which parts it can give: its own, those of idle
    processes, and those in the memory of its node. If the job continues from disk, one rank has read
-   each part first. From these offers, each rank computes the same choice.
+   each part first. From their labels, each rank computes the same `choose_copies`.
 2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
    keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
    mesh, each rank assembles its part from boxes of the old ones; see assembly.py. It does the
@@ -25,16 +25,16 @@ from typing import Any, NamedTuple
 import msgspec
 
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.protocol.resume_point import lost_text
+from resilient.protocol.model import DISTANCES, StateCopy
+from resilient.protocol.ranks import from_ranks
+from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.manifest import Division, Manifest, Mesh, Placement
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.routes import (
-    Offer,
     Route,
-    choose_offers,
     inherit,
     rounds_in_groups,
     rounds_of,
@@ -81,6 +81,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
         shard: see `Holdings`.
+        labels: the fields of the label of each of its copies.
         division: that of its parts. None: it has none, or this does not matter.
         place: the mesh and the rank for which its record was made. None: it has none.
         version: the `RankRecord.version` of this record.
@@ -90,7 +91,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     num_optimizers: int
     orders: list[int]
     shard: int
-    offers: list[Offer]
+    labels: tuple[tuple[Any, ...], ...]
     division: Division | None
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
@@ -103,24 +104,16 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
-        parts: the parts that are in the process.
-        in_memory: for each part in the memory of the node, a function that reads the part.
+        copies: for the label of each part, a function that returns the part.
         shard: the shard with which the process has trained, even if its tensors are gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
     """
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
-    parts: dict[Offer, Part] = field(default_factory=dict)
-    in_memory: dict[Offer, Callable[[], Part]] = field(default_factory=dict)
+    copies: dict[StateCopy, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
-
-
-def offer_of(part: Part, *, is_own: bool = False) -> Offer:
-    """Return the description of a part that is in this process."""
-    its = part.manifest.placement
-    return Offer(its.shard, its.num_shards, its.generation, num_sections_in(part.metadata), is_own)
 
 
 class Restoration:
@@ -200,18 +193,18 @@ class Restoration:
     # ------------------------------------------------------------ describing
 
     def describe(self, options: RankOptions, holdings: Holdings) -> None:
-        """Exchange the options and the offers of all ranks.
+        """Exchange the options and the labels of all ranks.
 
         Raises:
             ConfigError: replicas have other optimizers.
         """
         optimizers = len(self._registry.hooked), self._orders
-        offers = [*holdings.parts, *holdings.in_memory]
+        labels = tuple(map(msgspec.structs.astuple, holdings.copies))
         division = None
-        if self._old_id and not self.placement.has_mesh and offers:
-            part = holdings.parts.get(offers[0]) or holdings.in_memory[offers[0]]()
+        if self._old_id and not self.placement.has_mesh and labels:
+            part = next(iter(holdings.copies.values()))()
             division = part.manifest.placement.division
-        own = _Report(options, *optimizers, holdings.shard, offers, division)
+        own = _Report(options, *optimizers, holdings.shard, labels, division)
         if holdings.record:
             record = record_of(holdings.record)
             place = record.layout, record.rank
@@ -282,25 +275,15 @@ class Restoration:
         """
         chosen = self._choose(step)
         mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
-        if not any(its.is_own for its in mine.values()):
+        if not any(its.is_live for its in mine.values()):
             holdings.give_up_own()
-        parts = {
-            shard: holdings.in_memory[its]() if its.is_in_memory else holdings.parts[its]
-            for shard, its in mine.items()
-        }
-        holdings.parts.clear()
+        parts = {shard: holdings.copies[label]() for shard, label in mine.items()}
+        holdings.copies.clear()
         self._records = [
-            parts[its.shard].metadata.record for its in mine.values() if not its.is_own
+            parts[its.shard].metadata.record for its in mine.values() if not its.is_live
         ]
-        # All shards of a mesh need the same learning rates. If only some of them may include a
-        # section, they all take the metadata of one rank, as on a new mesh.
-        versions = {
-            (offer.num_sections, -offer.generation): rank
-            for by_rank in chosen.values()
-            for rank, offer in by_rank.items()
-        }
-        if self._has_new_boxes or (self.placement.has_mesh and len(versions) > 1):
-            part = self._assemble(parts, versions[min(versions)], holdings.give_up, note)
+        if self._has_new_boxes:
+            part = self._assemble(parts, max(map(max, chosen.values())), holdings.give_up, note)
         else:
             part = self._get_whole(parts, chosen, holdings.give_up_own)
             self._take_owners(part.manifest.placement.owners)
@@ -374,7 +357,7 @@ class Restoration:
     def _get_whole(
         self,
         parts: dict[int, Part],
-        chosen: Mapping[int, Mapping[int, Offer]],
+        chosen: Mapping[int, Mapping[int, StateCopy]],
         give_up_own: Callable[[], None],
     ) -> Part:
         """Return the old part with which this rank continues, if nothing has to be cut."""
@@ -387,38 +370,40 @@ class Restoration:
             wanted = inherit([its.shard for its in self._reports], len(chosen), heirs)
         offer = chosen[wanted[self._rank]].get(self._rank)
         # If this rank sends its own part, the new parameters may still have the same memory.
-        sends_own = any(chosen[shard][self._rank].is_own for shard in parts)
+        sends_own = any(chosen[shard][self._rank].is_live for shard in parts)
         memory = new_memory if sends_own else memory_for
         if self.options[0].local_group is not None and not self._old_id:
             part = self._copy_in_groups(parts.get(0), chosen[0], memory)
         else:
             holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
             part = self._copy(parts, holders, wanted, memory)
-        if sends_own and not (offer and offer.is_own):
+        if sends_own and not (offer and offer.is_live):
             give_up_own()
             parts.clear()
-        if offer and offer.is_in_memory:  # the optimizers must not write to a checkpoint
+        if offer and offer.source == "memory":  # the optimizers must not write to a checkpoint
             entries, states = part.manifest.entries, part.snapshot().states.items()
             copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in states}
             return part._replace(tensors=part.tensors | copies)
         return part
 
-    def _choose(self, step: int) -> dict[int, dict[int, Offer]]:
-        """Return the ranks that give each shard, with their offers."""
-        chosen = choose_offers([its.offers for its in self._reports])
-        offers = [offer for its in chosen.values() for offer in its.values()]
-        self.reads_memory = any(its.is_in_memory for its in offers)
-        if not offers:
+    def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
+        """Return the ranks that give each shard, with the labels of their copies."""
+        holders: dict[tuple[Any, ...], list[int]] = {}
+        for rank, report in enumerate(self._reports):
+            for fields in report.labels:
+                holders.setdefault(fields, []).append(rank)
+        held = [(from_ranks(ranks), (StateCopy(*fields),)) for fields, ranks in holders.items()]
+        if not held:
             raise CheckpointMissing(
                 f"the ranks had the state of step {step}, but the train function has changed it "
                 "before job.protect(): create modules with job.build(), and initialise them in its "
                 "factory",
                 step=step,
             )
-        num_shards = offers[0].num_shards
-        if lost := [shard for shard in range(num_shards) if shard not in chosen]:
-            raise CheckpointMissing(lost_text(lost, num_shards), step=step)
-        return chosen
+        if (choice := choose_copies(held)) is None:
+            raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
+        self.reads_memory = choice.distance == DISTANCES["memory"]
+        return {shard: choice.givers(shard) for shard in choice.copies}
 
     def _copy(
         self,
@@ -442,12 +427,12 @@ class Restoration:
         return parts[wanted[self._rank]]
 
     def _copy_in_groups(
-        self, part: Part | None, offers: Mapping[int, Offer], memory: Memory
+        self, part: Part | None, offers: Mapping[int, StateCopy], memory: Memory
     ) -> Part:
         """Do the work of `_copy` with DiLoCo, where the optimizer state differs between groups."""
         # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
         origins = {
-            rank: (its.generation, self.options[rank].old_group) if its.is_own else None
+            rank: (its.generation, self.options[rank].old_group if its.is_live else None)
             for rank, its in offers.items()
         }
         groups = [its.local_group or 0 for its in self.options]

@@ -1,66 +1,14 @@
 """Decides which rank gives which shard of the resume point to which other rank.
 
-All ranks compute this from the same offers, so they need no further message to agree.
+All ranks compute this from the same labels, so they need no further message to agree.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from resilient.state.moving.reshard_plan import FEW
-
-
-class Offer(NamedTuple):
-    """A part of the resume point that a rank can give, as it tells the other ranks.
-
-    Attributes:
-        generation: the generation that has restored or committed the part.
-        num_sections: the number of sections after the step that the part includes.
-        is_own: the process has trained with the part.
-        is_in_memory: the part is in a memory checkpoint, and not in the process.
-    """
-
-    shard: int
-    num_shards: int
-    generation: int
-    num_sections: int = 0
-    is_own: bool = False
-    is_in_memory: bool = False
-
-
-def choose_offers(offers: Sequence[Iterable[Offer]]) -> dict[int, dict[int, Offer]]:
-    """Return for each shard the ranks that give it, with their offers.
-
-    If the processes together have every shard that the memory checkpoints have, no checkpoint is
-    read. Otherwise the ranks read all shards that the checkpoints have. They must not mix both
-    kinds, because their own parts may include a section that has run after the checkpoint.
-
-    If the step was repeated, only the copies from the newest generation are valid. Of parts that
-    differ in their sections, those with the most are used, because a section ends only when all
-    ranks have completed it.
-
-    Args:
-        offers: those of each rank.
-    """
-    in_processes: dict[int, int] = {}
-    in_memory: dict[int, int] = {}
-    for its in (offer for of_rank in offers for offer in of_rank):
-        newest = in_memory if its.is_in_memory else in_processes
-        newest[its.shard] = max(newest.get(its.shard, its.generation), its.generation)
-    valid = {s: its for s, its in in_memory.items() if its >= in_processes.get(s, its)}
-    if all(in_processes.get(shard) == generation for shard, generation in valid.items()):
-        valid = {}
-    chosen: dict[int, dict[int, Offer]] = {}
-    for rank, of_rank in enumerate(offers):
-        for its in sorted(of_rank, key=lambda its: (its.num_sections, its.is_own)):
-            is_newest = its.generation == valid.get(its.shard, in_processes.get(its.shard))
-            if its.is_in_memory == (its.shard in valid) and (is_newest or its.is_own):
-                chosen.setdefault(its.shard, {})[rank] = its
-    for shard, by_rank in chosen.items():
-        most = max(its.num_sections for its in by_rank.values())
-        chosen[shard] = {rank: its for rank, its in by_rank.items() if its.num_sections == most}
-    return chosen
 
 
 def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> list[int]:

@@ -26,14 +26,16 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import starmap
 from typing import NamedTuple
 
 import torch
+from msgspec.structs import astuple, replace
 from torch import Tensor
 
-from resilient.errors import CheckpointError
+from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.host_memory import free_memory_bytes
-from resilient.protocol.model import StateCopy
+from resilient.protocol.model import ResumePoint, StateCopy, Version
 from resilient.protocol.node_memory import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
@@ -216,7 +218,7 @@ class MemoryCheckpoints:
         self._agreed = (0, 0.0)  # step and time when the last checkpoint was due
         self._generation = -1
         self._first_step = 0  # of the generation
-        self._pending: tuple[int, int] | None = None  # the version that is not known to be whole
+        self._pending: tuple[int, int] | None = None  # the turn that is not known to be whole
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
         self._has_arrived = True  # whether the last checkpoint has reached the next nodes
@@ -267,7 +269,7 @@ class MemoryCheckpoints:
     def keep_best(
         self,
         gather: Callable[[bytes], list[bytes]],
-        needed: tuple[int, int] | None,
+        needed: ResumePoint | None,
         sharding_id: int,
     ) -> None:
         """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
@@ -278,24 +280,24 @@ class MemoryCheckpoints:
 
         Args:
             gather: an all-gather of bytes over all ranks.
-            needed: the step and the sharding id of a checkpoint that must stay.
+            needed: the resume point, if it was read from a checkpoint, which must then stay.
             sharding_id: that of this generation.
         """
-        found = self._memory.checkpoints() if self._role.pair == 0 else []
-        holders: dict[tuple[int, ...], Counter[int]] = {}
-        own = {(it.generation, it.step, it.sharding_id, it.num_shards, it.shard) for it in found}
-        for data in gather(encode(sorted(own))):
-            for *key, shard in decode(data):
-                holders.setdefault(tuple(key), Counter())[shard] += 1
+        own = set(self.labels() if self._role.pair == 0 else ())
+        holders: dict[StateCopy, Counter[int]] = {}  # by the label of the first shard
+        for data in gather(encode(sorted(map(astuple, own)))):
+            for label in starmap(StateCopy, decode(data)):
+                holders.setdefault(replace(label, shard=0), Counter())[label.shard] += 1
 
-        def worth(key: tuple[int, ...]) -> tuple[int, ...]:
-            generation, step, its_id, num_shards = key
-            num_nodes = min(2, *(holders[key][shard] for shard in range(num_shards)))
-            return (step, its_id) == needed, bool(its_id), num_nodes, step, -generation
+        def worth(its: StateCopy) -> tuple[int, ...]:
+            num_nodes = min(2, *(holders[its][shard] for shard in range(its.num_shards)))
+            is_needed = needed is not None and needed.is_in(its)
+            return is_needed, bool(its.sharding_id), num_nodes, *its.version, -its.generation
 
         if holders and not self.is_aborted():
-            generation, step, its_id, _ = best = max(holders, key=worth)
-            self._whole = generation, step
+            best = max(holders, key=worth)
+            step, its_id = best.step, best.sharding_id
+            self._whole = best.generation, step
             is_needed, _, num_nodes, *_ = worth(best)
             if is_needed and its_id == sharding_id and num_nodes >= 1 + self._role.has_peers:
                 self._next = self._due = step + self._interval
@@ -335,7 +337,7 @@ class MemoryCheckpoints:
             self._wait_copied(self._role.own)
         memory = self._memory
         newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
-        if newest is None or newest.version < self._pending:
+        if newest is None or newest.turn < self._pending:
             return _FAILED
         if not self._role.sends:
             return _DONE
@@ -394,34 +396,34 @@ class MemoryCheckpoints:
 
     def _conclude(self, step: int, progress: int) -> None:
         """If the last checkpoint has ended on all nodes, remove what is not needed any more."""
-        version = self._pending
-        if version is None or progress == _SENDING:
+        turn = self._pending
+        if turn is None or progress == _SENDING:
             return
         self._pending = None
         if progress != _FAILED:
-            self._whole, self._has_arrived = version, progress == _DONE
+            self._whole, self._has_arrived = turn, progress == _DONE
             if self._role.pair == 0:
                 self._memory.free_except(self._role.used)
             if self._role.pair == 0 and self._role.is_sharded:
                 is_on_peers = self._role.has_peers and progress == _DONE
-                self._memory.set_whole(version[1], is_on_peers=is_on_peers)
+                self._memory.set_whole(turn[1], is_on_peers=is_on_peers)
         elif self._role.is_needed:
             self._next = min(self._next, step + 1)
         if self._role.is_sharded:
-            self._erase_up_to(version)
+            self._erase_up_to(turn)
 
-    def _erase_up_to(self, version: tuple[int, int]) -> None:
-        """Erase this version and all older ones from the pairs, except for the whole one.
+    def _erase_up_to(self, turn: tuple[int, int]) -> None:
+        """Erase this turn and all older ones from the pairs, except for the whole one.
 
         Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
-        has_whole = False  # the pair of an unsharded state can have the same version twice
+        has_whole = False  # the pair of an unsharded state can have the same turn twice
         for its in self._memory.checkpoints():
             is_own = its.slot in self._role.own
             is_received = its.slot in slots_of(its.slot // SLOTS_PER_SHARD).received
-            if its.version == self._whole and not (is_own and has_whole):
+            if its.turn == self._whole and not (is_own and has_whole):
                 has_whole |= is_own
-            elif its.version <= version and (is_own or (is_received and self._role.pair == 0)):
+            elif its.turn <= turn and (is_own or (is_received and self._role.pair == 0)):
                 self._memory.erase(its.slot)
 
     def _prepare(self) -> None:
@@ -519,13 +521,21 @@ class MemoryCheckpoints:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
         return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
 
-    def begin(self, label: StateCopy, part: Part, request: DiskRequest | None = None) -> bool:
+    def begin(
+        self,
+        label: StateCopy,
+        part: Part,
+        request: DiskRequest | None = None,
+        *,
+        is_kept: bool = True,
+    ) -> bool:
         """Start to copy a state into the memory of the node.
 
         Args:
-            label: says to which generation and shard the state belongs.
+            label: says to which version, generation and shard the state belongs.
             part: the state. Its tensors must not change before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
+            is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
 
         Returns:
             False if there is no memory for the state.
@@ -550,12 +560,11 @@ class MemoryCheckpoints:
             return False
         slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
         self._memory.erase(slot)
-        # A section may run between two copies of one step, so a recovery must not mix their shards.
-        # Without a sharding id, the copy for the disk is never used for a recovery.
-        is_double = self._role.is_sharded and request is not None and self.is_due(step)
-        shard = label.shard, label.num_shards, 0 if is_double else label.sharding_id
+        shard = label.shard, label.num_shards, label.sharding_id
         number = time.monotonic_ns()
-        checkpoint = MemoryCheckpoint(number, step, label.generation, num_bytes, *shard, slot)
+        checkpoint = MemoryCheckpoint(
+            number, step, label.generation, num_bytes, *shard, label.num_sections, slot
+        )
         mapped, frozen = self._slots[slot], image.frozen
         first = self._memory.keep_frozen(slot, frozen)
         pieces = [(start, its) for start, its in image.pieces if start >= first]
@@ -571,7 +580,8 @@ class MemoryCheckpoints:
                     self._memory.submit(checkpoint)
                 elif self._role.sends:
                     self._memory.request_sending(checkpoint)
-                self._memory.complete(checkpoint)
+                if is_kept:
+                    self._memory.complete(checkpoint)
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
@@ -617,25 +627,22 @@ class MemoryCheckpoints:
         for copy in self._copies.values():
             copy.stop()
 
-    def erase_after(self, step: int) -> None:
-        """Erase the checkpoints after this step, so that their slots are reused first."""
+    def erase_after(self, version: Version) -> None:
+        """Erase the checkpoints after this version, so that their slots are reused first."""
         for checkpoint in self._memory.checkpoints():
-            if checkpoint.step > step:
+            if checkpoint.label.version > version:
                 self._memory.erase(checkpoint.slot)
-
-    def erase(self, checkpoint: MemoryCheckpoint) -> None:
-        self._memory.erase(checkpoint.slot)
 
     def erase_unsharded(self) -> None:
         """Remove the checkpoints of a state without shards."""
         self.stop()
         for checkpoint in self._memory.checkpoints():
             if checkpoint.num_shards == 1:
-                self.erase(checkpoint)
+                self._memory.erase(checkpoint.slot)
 
     # ------------------------------------------------------------ reading
 
-    def newest_whole(self) -> MemoryCheckpoint | None:
+    def newest_unsharded(self) -> MemoryCheckpoint | None:
         """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
 
         Call this only while this rank does not train.
@@ -648,14 +655,17 @@ class MemoryCheckpoints:
         """Return the steps of the complete checkpoints."""
         return [checkpoint.step for checkpoint in self._memory.checkpoints()]
 
-    def find(self, step: int, sharding_id: int = 0) -> list[MemoryCheckpoint]:
-        """Return the complete checkpoints of a step, newest first."""
-        found = self._memory.checkpoints()
-        return [its for its in found if (its.step, its.sharding_id) == (step, sharding_id)]
+    def labels(self) -> list[StateCopy]:
+        """Return the labels of the complete checkpoints, newest first."""
+        return [checkpoint.label for checkpoint in self._memory.checkpoints()]
 
-    def read(self, checkpoint: MemoryCheckpoint) -> SlotContent:
-        """Return the content of a checkpoint; see `read_slot`."""
-        return read_slot(self._memory, checkpoint.slot, checkpoint.num_bytes)
+    def open(self, label: StateCopy) -> Part:
+        """Return the checkpoint with this label; see `read_slot`."""
+        for its in self._memory.checkpoints():
+            if its.label == label:
+                return read_slot(self._memory, its.slot, its.num_bytes).part
+        text = f"the memory of this node has lost shard {label.shard} of step {label.step}"
+        raise CheckpointMissing(text, step=label.step)
 
 
 class _MappedSlot:

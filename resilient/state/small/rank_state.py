@@ -717,8 +717,11 @@ class RankState:
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
         _, own, reference = self._restored
+        if own is not None and own.is_complete:
+            # The record of a section may be lost, but all ranks must agree on the version.
+            return replace(own, num_sections=reference.num_sections)
         if own is not None:
-            return own if own.is_complete else _caught_up(own, reference, self._differing)
+            return _caught_up(own, reference, self._differing)
         left_out = dict.fromkeys(self._differing, b"")
         start = reference.epoch_start
         if start is not None:

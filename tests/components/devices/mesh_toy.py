@@ -256,7 +256,7 @@ ORIGINALS: dict[str, Any] = {}
 def inject_into_state(job: resilient.Job) -> None:
     """Inject faults while the state is restored, and while the last checkpoint is written."""
     state = job._call.context.protected
-    places = [(state.disk, "persist_last"), (state.memory, "begin"), (restore, "choose_offers")]
+    places = [(state.disk, "persist_last"), (state.memory, "begin"), (restore, "choose_copies")]
     places += [
         (restore, "rounds_of"),
         (assembly, "exchange"),

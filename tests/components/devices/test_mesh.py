@@ -284,7 +284,7 @@ def test_on_the_same_mesh_the_bits_are_those_of_an_unbroken_run(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("where", ["choose_offers", "exchange", "check_restored", "begin"])
+@pytest.mark.parametrize("where", ["choose_copies", "exchange", "check_restored", "begin"])
 @pytest.mark.parametrize("kind", ["kill", "raise"])
 @pytest.mark.parametrize("case", ["tp2-dp2", "fsdp"])
 def test_a_second_fault_while_the_state_is_on_its_way(

@@ -7,7 +7,7 @@ import random
 import types
 import zlib
 from collections.abc import Mapping
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
 import pytest
@@ -26,6 +26,7 @@ from resilient.protocol.model import (
     ResumeKind,
     ResumePoint,
     Slot,
+    Version,
     Worker,
     runs_of,
 )
@@ -67,7 +68,7 @@ def archive(num_nodes: int) -> Durable:
         deaths={Slot(node, 3): 1 for node in nodes[::5]},
         excluded=frozenset(Slot(node, 2) for node in nodes[::9]),
         errors_seen=frozenset({(4, "ValueError", "train.py:3 in main")}),
-        resume_steps=((1, 5), (2, 9)),
+        resumed_from=((1, Version(5)), (2, Version(9, 1))),
         usual_step_s=0.25,
         committed_step=12,
     )
@@ -190,6 +191,10 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.dictionaries(*map(_any, args), max_size=3)
     if hint is Move:
         return st.builds(Move, _number, _slot, _slot)
+    if hint is Version:
+        return st.builds(Version, _number, _number)
+    if origin is Literal:
+        return st.sampled_from(args)
     if issubclass(hint, enum.Enum):
         return st.sampled_from(hint)
     assert issubclass(hint, msgspec.Struct), hint

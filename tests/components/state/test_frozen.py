@@ -135,7 +135,10 @@ def num_written(job: Tuning, directory: Path) -> int:
     """Make a step and its checkpoint. Return how often the base was written for it."""
     job.train()
     before = bytes_written()
-    job.state.disk.persist_last(Persist(SELF, job.step), DiskRequest(str(directory), keep=1))
+    job.state.disk.persist_last(
+        Persist(SELF, job.step, job.state.sources.describe()[0]),
+        DiskRequest(str(directory), keep=1),
+    )
     job.assert_current(checkpoint_reader.load(directory, job.step))
     return (bytes_written() - before) // BASE_BYTES
 

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from resilient.protocol.model import StateCopy
+from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import NodeMemory
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
@@ -34,7 +34,7 @@ def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
     checkpoints._wait_copied()
-    snapshot = checkpoints.read(checkpoints.find(step)[0]).part.snapshot()
+    snapshot = checkpoints.open(StateCopy(step, "memory")).snapshot()
     assert snapshot.step == step
     return snapshot.parameters
 
@@ -109,10 +109,11 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
 
 def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
     checkpoints = ready(NodeMemory.create())
-    for step in (4, 8, 8, 8):  # each section writes its step again
-        begin(checkpoints, step)
+    for step, number in (4, 0), (8, 0), (8, 1), (8, 2):  # each section writes its step again
+        checkpoints.begin(StateCopy(step, num_sections=number), part_of(step, state_of(step)))
     checkpoints._wait_copied()
-    checkpoints.erase(*checkpoints.find(8, 0))
+    assert [its.version for its in checkpoints.labels()] == [(8, 2), (4, 0)]
+    checkpoints.erase_after(Version(8, 1))
     assert checkpoints.steps() == [4]
 
 

@@ -609,7 +609,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
     notes = []
     ranks[1].context.note = notes.append
     ranks[2].release()
-    ranks[1].disk.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
+    ranks[1].disk.persist_last(Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path)))
     assert checkpoint_reader.newest_complete(tmp_path) == 3
     records = [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(3)]
     for rank, record in enumerate(records):
@@ -621,7 +621,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         assert (torch.initial_seed() == 50 + rank) == (rank < 2)
     assert len(notes) == 1 and "are seeded" in notes[0], "it left none: said, and seeded"
     with pytest.raises(CheckpointMissing):
-        ranks[1].disk.persist_last(Persist(SELF, 9), DiskRequest(str(tmp_path)))
+        ranks[1].disk.persist_last(Persist(SELF, 9, (StateCopy(9),)), DiskRequest(str(tmp_path)))
 
 
 def test_a_rank_that_never_comes(tmp_path):

@@ -1126,8 +1126,8 @@ def test_a_second_section_counts_only_if_some_rank_has_ended_it(writes, has_ende
         if number == 0:
             protected.sections.end()
             protected.context.wait_for_writer()
-    (held,) = protected.state_copies()
-    assert held == (StateCopy(4, "memory") if writes else StateCopy(4, "live", num_sections=1))
+    held = [(its.source, *its.version) for its in protected.state_copies()]
+    assert held == ([("memory", 4, 1)] if writes else [("live", 4, 1), ("prepared", 4, 2)])
     if writes and has_ended:
         return  # the rank that has ended it gives its state to this one
     point = msgspec.structs.replace(ResumePoint.in_memory(4, (0,)), num_sections=1 + has_ended)
@@ -1156,7 +1156,7 @@ def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path
     expected, generator = run.model.hidden.weight.clone(), torch.get_rng_state()
     run.half_step()
     assert protected.state_copies() == (StateCopy(4, "memory"),)
-    protected.disk.persist_last(Persist(SELF, 4), DiskRequest(str(tmp_path)))
+    protected.disk.persist_last(Persist(SELF, 4, (StateCopy(4),)), DiskRequest(str(tmp_path)))
     new = Protected(checkpoint_directory=str(tmp_path))
     again = Run(new, BUILDS["AdamW"], ResumePoint(ResumeKind.DISK, 4))
     assert torch.equal(again.model.hidden.weight, expected)
@@ -1246,7 +1246,7 @@ def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_s
     protected.result.end_function()
     assert protected.state_copies() == ((StateCopy(3, "live"),) if is_kept else ())
     if is_kept:
-        protected.disk.persist_last(Persist(SELF, 3), DiskRequest(str(tmp_path)))
+        protected.disk.persist_last(Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path)))
         torch.testing.assert_close(
             checkpoint_reader.load(tmp_path, 3).snapshot().parameters, last, rtol=0, atol=0
         )

@@ -20,6 +20,8 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.ranks import bit
+from resilient.protocol.resume_point import newest_resume_point
 from resilient.state.moving import restore, shard_checks
 from resilient.state.moving.shard_checks import check_restored, difference_of
 from resilient.state.protect import Protected
@@ -75,13 +77,8 @@ class Entries:
         """The newest step of which the ranks have every shard, as the coordinator finds it."""
         told: list[tuple[StateCopy, ...]] = [(), ()]
         dist.all_gather_object(told, self.state.state_copies())
-        found: dict[tuple[int, int, int], set[int]] = {}
-        for its in (*told[0], *told[1]):
-            found.setdefault((its.step, its.sharding_id, its.num_shards), set()).add(its.shard)
-        step, sharding_id, num_shards = max(key for key, its in found.items() if len(its) == key[2])
-        return ResumePoint(
-            ResumeKind.MEMORY, step, ((0, 1),), num_shards=num_shards, sharding_id=sharding_id
-        )
+        held = [(bit(rank), its) for rank, its in enumerate(told)]
+        return newest_resume_point(held, committed_step=1, persisted_step=None)
 
 
 def refusal(enter: Callable[[], object]) -> str:
@@ -404,17 +401,17 @@ def enter_the_same_mesh(rank: int) -> None:
 
 
 def end_a_section_alone(rank: int) -> float:
-    """Rank 1 has changed the learning rate in a section, which its new process cannot undo."""
+    """Only rank 1 has ended a section with a new learning rate, and it is in a new process."""
     entries, model = Entries(rank), sharded_net()
     optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
     entries.enter((1, 2, 1), model=model, optimizer=optimizer)
     backward(model)
     optimizer.step()
     entries.state.commit(1)
+    entries.state.sections.begin()
+    optimizer.param_groups[0]["lr"] = 0.5
+    entries.state.sections.prepare()
     if rank == 1:
-        entries.state.sections.begin()
-        optimizer.param_groups[0]["lr"] = 0.5
-        entries.state.sections.prepare()
         entries.state.sections.end()
         parts, entries.state = entries.state.sources.parts(), Protected()
         entries.state.sources.borrowed = parts
@@ -425,7 +422,7 @@ def end_a_section_alone(rank: int) -> float:
 
 
 def test_all_shards_get_the_same_learning_rate(tmp_path: Path) -> None:
-    assert run_ranks(tmp_path, 2, end_a_section_alone) == [0.1, 0.1]
+    assert run_ranks(tmp_path, 2, end_a_section_alone) == [0.5, 0.5]
 
 
 def draw_on_a_new_mesh(rank: int) -> tuple[float, float]:

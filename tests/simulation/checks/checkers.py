@@ -12,8 +12,21 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NoReturn
 
+from msgspec.structs import replace
+
 from resilient.protocol import events as ev
-from resilient.protocol.model import ErrorInfo, Finding, Phase, Plan, ResumeKind, Slot, Worker
+from resilient.protocol.model import (
+    ErrorInfo,
+    Finding,
+    Phase,
+    Plan,
+    ResumeKind,
+    Slot,
+    StateCopy,
+    Worker,
+)
+from resilient.protocol.ranks import bit
+from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
@@ -197,8 +210,10 @@ class Checks:
         )
         if resume_point.kind is ResumeKind.DISK:
             return self.cluster.disk.content(resume_point.step)
+        if self.cluster.settings.num_sections:
+            self._check_sections(plan)
         if plan.mesh is not None:
-            content = self.assemble(plan, self._readers(plan))
+            content = self.assemble(plan, self._readers(plan)).content
             text = f"{name} resumes from a state that the job has given up"
             self.ensure(self._is_continued(content, base), "shards", text)
             return content
@@ -225,22 +240,40 @@ class Checks:
         workers = [*(member.worker for member in plan.members), *dict(plan.donors)]
         return [self.cluster.processes[worker] for worker in workers]
 
-    def assemble(self, plan: Plan, processes: list[Process]) -> int:
-        """Check that the shards which these processes would read make one state, and return it.
+    def assemble(self, plan: Plan, processes: list[Process]) -> SimulatedCopy:
+        """Check that the copies which these processes would read make one state, and return one.
 
-        Like real ranks, they know only the step and the sharding, and prefer newer generations.
+        They choose as real ranks do, and know only the labels.
         """
-        point, steps = plan.resume_point, self.cluster.lineage.steps
-        copies = [copy for p in processes for copy in p.copies() + p.agent.memory]
-        shards = {
-            copy.shard: copy
-            for copy in sorted(copies, key=lambda copy: copy.generation)
-            if (steps[copy.content], copy.sharding_id) == (point.step, point.sharding_id)
-        }
-        whole = self.continued(shards.values(), None)
-        text = f"plan {plan.generation}: shards {sorted(shards)} of step {point.step} make no state"
-        self.ensure(bool(whole), "shards", text)
-        return whole[0]
+        point, readable = plan.resume_point, []
+        for process in processes:
+            found = process.readable().items()
+            # The plan ends a prepared section of its version.
+            readable.append({_as_ended(label): its for label, its in found if point.is_in(label)})
+        choice = choose_copies((bit(rank), tuple(its)) for rank, its in enumerate(readable))
+        checker, name = "shards" if plan.mesh else "source_ranks", f"plan {plan.generation}"
+        if choice is None:
+            self.fail(checker, f"{name}: its sources lack a part of {point.version}")
+        givers = (pair for shard in choice.copies for pair in choice.givers(shard).items())
+        copies = [readable[rank][label] for rank, label in givers]
+        is_one_state = len({(its.content, its.sections) for its in copies}) == 1
+        text = f"{name}: the copies of {point.version} make no state"
+        self.ensure(is_one_state and bool(self.continued(copies, None)), checker, text)
+        return copies[0]
+
+    def _check_sections(self, plan: Plan) -> None:
+        """Check that a plan keeps the sections which its ranks have ended, and brings none back
+        that an earlier plan has given up."""
+        point, readers = plan.resume_point, self._readers(plan)
+        sources = readers if plan.mesh else [readers[rank] for rank in point.source_ranks]
+        given, name = self.assemble(plan, sources), f"plan {plan.generation}"
+        self.ensure(not self._has_dropped_section(given), "sections", f"{name} brings one back")
+        live = [its for p in readers if p.stage != "gone" for its in p.copies()]
+        last = given.content, plan.generation - 1
+        live = [its for its in live if (its.content, its.generation) == last]
+        if self.continued(live, None):
+            most = max(len(its.sections) for its in live)
+            self.ensure(len(given.sections) >= most, "sections", f"{name} loses a section")
 
     def _check_memory(self, plan: Plan, base: int | None) -> int:
         """Check that a plan uses the newest step that its workers and their nodes have together.
@@ -314,11 +347,21 @@ class Checks:
 
         A state is complete if the copies have all of its shards with the same sharding.
         """
+        copies = [its for its in copies if base is None or not self._has_dropped_section(its)]
         shards = {(c.content, c.sharding_id, c.num_shards, c.shard) for c in copies}
         return sorted(
             content
             for (content, _, num_shards), found in Counter(its[:3] for its in shards).items()
             if found == num_shards and self._is_continued(content, base)
+        )
+
+    def _has_dropped_section(self, copy: SimulatedCopy) -> bool:
+        """Return whether a later generation has begun without a section that this copy has."""
+        return any(
+            plan.resume_point.version <= (self.cluster.lineage.steps[copy.content], index)
+            for index, generation in enumerate(copy.sections)
+            for plan in self.plans.values()
+            if plan.generation > generation
         )
 
     def _is_continued(self, content: int, base: int | None) -> bool:
@@ -509,3 +552,7 @@ class Checks:
             f"{what}; leader {store.leader and store.leader.node} (term {store.term}), {phase}, "
             f"generation {max(self.plans, default=None)}, nodes {sorted(store.nodes)}",
         )
+
+
+def _as_ended(label: StateCopy) -> StateCopy:
+    return replace(label, source="live") if label.source == "prepared" else label

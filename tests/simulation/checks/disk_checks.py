@@ -81,7 +81,7 @@ class DiskChecks:
             self._unread.discard(step)
 
     def on_last_write(self, order: ev.Persist, shards: list[SimulatedCopy]) -> None:
-        is_one_state = len({copy.content for copy in shards}) == 1
+        is_one_state = len({(copy.content, copy.sections) for copy in shards}) == 1
         self.checks.ensure(is_one_state, "shards", f"step {order.step} is written from two states")
 
     def on_change(self, change: ch.Change) -> None:

@@ -219,6 +219,7 @@ class Settings:
         checkpoint_steps: number of steps between two checkpoints; 0: no checkpoints.
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
+        num_sections: number of sections after each step.
         parallel: the meshes that the train function allows; None: each rank has the whole state.
         restart_s: the times that a worker may need to continue in a new process.
         steps_on_disk: the checkpoints that an earlier start of the job has left.
@@ -247,6 +248,7 @@ class Settings:
     reads_rank: bool = False
     has_devices: bool = False
     has_one_fault: bool = False
+    num_sections: int = 0
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0

@@ -48,7 +48,7 @@ class GenerationModel:
         self._waiting: list[Process] = []  # ranks that wait for the rank which sends them the state
         self._stepping = False
         self._stall = 0
-        self._given: dict[int, int] = {}
+        self._given: dict[int, SimulatedCopy] = {}
         self._persisted: int | None = None
         pp, dp, tp = plan.mesh or (1, plan.world_size, 1)
         split = plan.parallel.shards_of(pp, dp, tp) if plan.parallel else 1
@@ -146,7 +146,7 @@ class GenerationModel:
         )
         resume_point, rank = self.plan.resume_point, self.rank_of(process)
         if resume_point.kind is ResumeKind.INITIAL:
-            self._given[rank] = ROOT
+            self._given[rank] = SimulatedCopy(ROOT, -1)
         elif resume_point.kind is ResumeKind.DISK:
             if not self._read_checkpoint(process):
                 return
@@ -154,13 +154,7 @@ class GenerationModel:
             self._try_reshard()
             return
         elif rank in resume_point.source_ranks:
-            held = process.copy_at(resume_point.step, or_memory=True)
-            if held is None:
-                self.cluster.checks.fail(
-                    "source_ranks",
-                    f"{process.worker} is to give step {resume_point.step} and does not hold it",
-                )
-            self._given[rank] = held if held is not None else ROOT
+            self._given[rank] = self.cluster.checks.assemble(self.plan, [process])
         else:
             self._waiting.append(process)
             self._try_receive(process)
@@ -175,7 +169,7 @@ class GenerationModel:
         content = disk.content(self.plan.resume_point.step)
         bad = disk.problem(self.plan, rank, self.shards[rank])
         if bad is None:
-            self._given[rank] = content
+            self._given[rank] = SimulatedCopy(content, -1)
         else:
             self.cluster.checks.disk_checks.on_unusable(bad.step, is_damaged=bad.is_damaged)
             error = ErrorInfo("builtins.OSError", "train.py:5 in main", checkpoint=bad)
@@ -190,9 +184,9 @@ class GenerationModel:
         donors = [self.cluster.processes[worker] for worker, _ in self.plan.donors]
         have_joined = all(process.stage == "joined" for process in ranks)
         if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
-            content = self.cluster.checks.assemble(self.plan, ranks + donors)
+            given = self.cluster.checks.assemble(self.plan, ranks + donors)
             for process in ranks:
-                self._given[self.rank_of(process)] = content
+                self._given[self.rank_of(process)] = given
                 self._soon(process, 0.3, self._restored)
 
     def _try_receive(self, process: Process) -> None:
@@ -224,7 +218,8 @@ class GenerationModel:
             return
         rank = self.rank_of(process)
         shard = self.shards[rank], self._num_shards, self._sharding_id
-        process.restored(SimulatedCopy(self._given[rank], self.generation, *shard))
+        given = self._given[rank]
+        process.restored(SimulatedCopy(given.content, self.generation, *shard, given.sections))
         self.cluster.checks.on_restored(self, process)
         process.finish_if_done()
         self._try_step()
@@ -264,7 +259,7 @@ class GenerationModel:
             self._stepping = False
             self._stalled()
             return
-        if self._some_pause():
+        if self._some_pause() or self._begin_section():
             return
         self._stall += 1
         self.num_steps += 1
@@ -316,6 +311,26 @@ class GenerationModel:
 
         process.later(got_s, got)
         process.later(done_s, done)
+
+    def _begin_section(self) -> bool:
+        """Run a section in place of the step, if one is due. Each rank hears of the result of the
+        vote at another time."""
+        first, cluster = self.ranks[0], self.cluster
+        assert first.live is not None
+        if len(first.live.sections) >= cluster.settings.num_sections:
+            return False
+        ranks = [process for _, process in sorted(self.ranks.items())]
+
+        def end(process: Process) -> None:
+            process.end_section()
+            if not any(its.prepared for its in ranks):
+                self._stepping = False
+                self._try_step()
+
+        for process in ranks:
+            process.prepare_section()
+            self._soon(process, cluster.settings.step_s, end)
+        return True
 
     def _some_pause(self) -> bool:
         """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""

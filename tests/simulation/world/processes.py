@@ -12,7 +12,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import NEEDS_RANK, ErrorInfo, Plan, Slot, StateCopy, Worker
+from resilient.protocol.model import (
+    NEEDS_RANK,
+    ErrorInfo,
+    Plan,
+    Slot,
+    SourceName,
+    StateCopy,
+    Worker,
+)
 from resilient_run.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
@@ -26,15 +34,20 @@ _LEAVING = (ev.WorkerExited, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFin
 
 
 class SimulatedCopy(NamedTuple):
-    """A copy of one shard of the state `content`. See StateCopy for the other attributes."""
+    """A copy of one shard of the state `content`. See StateCopy for the other attributes.
+
+    Attributes:
+        sections: the generation that has run each section after the step.
+    """
 
     content: int
     generation: int
     shard: int = 0
     num_shards: int = 1
     sharding_id: int = 0
+    sections: tuple[int, ...] = ()
 
-    def report(self, steps: list[int], source: str) -> StateCopy:
+    def report(self, steps: list[int], source: SourceName) -> StateCopy:
         """Return what the leader learns of this copy."""
         return StateCopy(
             steps[self.content],
@@ -42,7 +55,8 @@ class SimulatedCopy(NamedTuple):
             self.generation,
             self.shard,
             self.num_shards,
-            sharding_id=self.sharding_id,
+            self.sharding_id,
+            len(self.sections),
         )
 
 
@@ -52,6 +66,7 @@ class Process:
     Attributes:
         stage: starting, ready, entered, joined, training, finished or gone.
         live: the current state; None if there is no complete one.
+        prepared: the state after the section for which the process votes.
         dirty: the optimizer has begun, but the step is not committed.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
@@ -74,6 +89,7 @@ class Process:
         self.requested_generation = -1
         self.model: GenerationModel | None = None
         self.live: SimulatedCopy | None = None
+        self.prepared: SimulatedCopy | None = None
         self.dirty = False
         self.leaving = False
         self.aborted = self.paused = -1
@@ -235,6 +251,9 @@ class Process:
 
     def _enter(self, plan: Plan) -> None:
         self._next_plan = self._copying = None
+        if self.prepared and (self.step, len(self.prepared.sections)) == plan.resume_point.version:
+            self.live = self.prepared
+        self.prepared = None
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
@@ -280,7 +299,7 @@ class Process:
         """Commit the step that has begun."""
         assert self.live is not None and self.model is not None
         content = self.cluster.lineage.commit(self.live[0], self.generation)
-        self.live, self.dirty = self.live._replace(content=content), False
+        self.live, self.dirty = self.live._replace(content=content, sections=()), False
         self.step += 1
         self.progress()
         self.model.persisted(self)
@@ -296,6 +315,20 @@ class Process:
         else:
             self.finish_if_done()
 
+    def prepare_section(self) -> None:
+        """Complete a section after the committed step, and vote for it."""
+        assert self.live is not None
+        self._complete_memory_checkpoint(self._copying)
+        self.prepared = self.live._replace(sections=(*self.live.sections, self.generation))
+
+    def end_section(self) -> None:
+        """Add the section to the step, and to its memory checkpoint if the state has no shards."""
+        assert self.prepared is not None
+        if self.prepared.num_shards == 1 and self.agent.memory[:1] == [self.live]:
+            self.agent.memory[0] = self.prepared
+        self.live, self.prepared = self.prepared, None
+        self.progress()
+
     def finish_if_done(self) -> None:
         assert self.model is not None
         lengths = (self.cluster.length, self.model.last_step)
@@ -308,23 +341,19 @@ class Process:
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
-        return tuple(its.report(self.cluster.lineage.steps, "live") for its in self.copies())
+        return tuple(label for label in self.readable() if label.source != "memory")
+
+    def readable(self) -> dict[StateCopy, SimulatedCopy]:
+        """Return the copies in the process and in the memory of its node, by their labels."""
+        steps = self.cluster.lineage.steps
+        found = {its.report(steps, "live"): its for its in self.copies()}
+        if self.prepared is not None:
+            found[self.prepared.report(steps, "prepared")] = self.prepared
+        return found | {its.report(steps, "memory"): its for its in self.agent.memory}
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
         return [self.live] if self.live is not None and not self.dirty else []
-
-    def copy_at(self, step: int, *, or_memory: bool = False) -> int | None:
-        """Return its copy of this step, or None.
-
-        Args:
-            or_memory: also look at the memory checkpoints. A real worker knows only their steps,
-                and not whether the job has given them up.
-        """
-        for content, *_ in self.copies() + (self.agent.memory if or_memory else []):
-            if self.cluster.lineage.steps[content] == step:
-                return content
-        return None
 
     # ------------------------------------------------------------ the way out
 
@@ -475,10 +504,6 @@ class Process:
         self.later(rng.choice([0.3, 3.0]), done)
 
     def _shards_for(self, order: ev.Persist) -> list[SimulatedCopy]:
-        """Return the copies that the process would write. It knows only their step and sharding."""
-        copies = self.agent.memory + self.copies() if order.from_memory else self.copies()
-        steps, wanted = self.cluster.lineage.steps, (order.step, order.sharding_id)
-        found = {
-            c.shard: c for c in reversed(copies) if (steps[c.content], c.sharding_id) == wanted
-        }
-        return [found[shard] for shard in order.shards if shard in found]
+        """Return the copies that the process would write."""
+        readable = self.readable()
+        return [readable[label] for label in order.copies if label in readable]

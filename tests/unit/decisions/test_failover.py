@@ -16,6 +16,7 @@ from resilient.protocol.model import (
     ResumePoint,
     Slot,
     StateCopy,
+    Version,
     Worker,
     runs_of,
 )
@@ -401,7 +402,7 @@ def test_nor_is_one_on_a_node_that_the_last_plan_knew_already() -> None:
     archive = Durable(
         nodes={"n0": 1, "n1": 1},
         incarnations={"n0": 3, "n1": 2},
-        resume_steps=((1, 40), (2, 45)),
+        resumed_from=((1, Version(40)), (2, Version(45))),
     )
     inventories = [
         ev.NodeJoined("n0", 1, 3, (parse_report("w0/0:ready:g0:s41:live41:copy40"),)),
@@ -490,7 +491,7 @@ def test_an_archive_has_no_times_and_no_members() -> None:
     assert archive.unreachable_nodes == {"n2"}
     assert (
         archive.usual_step_s == 0.5
-        and archive.resume_steps == ((0, 0), (1, 40))
+        and archive.resumed_from == ((0, Version(0)), (1, Version(40)))
         and archive.managed
     )
     assert archive.losses == {"n2": 1} and archive.committed_step == 40

@@ -203,7 +203,7 @@ def test_an_order_is_carried_out_once_and_only_by_those_it_concerns() -> None:
 
 def test_without_a_lease_nothing_is_persisted() -> None:
     agent = Agent(ends_s=10.0)
-    persist = ev.Persist(W0, 5)
+    persist = ev.Persist(W0, 5, (StateCopy(5),))
     assert agent.tell(ordered(persist, number=1)) == [nm.CarryOut(persist)]
     agent.now_s = 9.0
     assert agent.tell(ordered(persist, number=2)) == []
@@ -389,7 +389,7 @@ def test_the_newest_generation_is_fenced() -> None:
     assert agent.at(9.0) == late
 
 
-KILL, PERSIST = ev.KillWorker(W0, "did not leave"), ev.Persist(W0, 5)
+KILL, PERSIST = ev.KillWorker(W0, "did not leave"), ev.Persist(W0, 5, (StateCopy(5),))
 SCAN, START = ev.ScanCheckpoints(W0), ev.StartWorker(Worker("n0", 9), None)
 
 

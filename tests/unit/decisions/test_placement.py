@@ -519,7 +519,8 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     shards = sorted(shard for persist in again for shard in persist.shards)
     assert shards == list(range(len(first))) and dying not in {its.worker for its in again}
     assert {persist.attempt for persist in again}.isdisjoint(its.attempt for its in first)
-    assert {persist.from_memory for persist in again} == {not has_replica}
+    sources = {its.source for persist in again for its in persist.copies}
+    assert sources == {"live" if has_replica else "memory"}
     for persist in again:  # late answers to the first attempt do not count
         world.tell(ev.Persisted(persist.worker, None, "", first[0].attempt))
     assert world.state.phase is Phase.COLLECTING
@@ -545,7 +546,7 @@ def test_the_id_of_a_write_attempt_depends_on_the_clock() -> None:
 
 
 def test_all_shards_of_the_last_step_come_from_memory_if_one_of_them_must() -> None:
-    """The workers may have run a section after the memory checkpoint of the same step."""
+    """The script may have written to its tensors after the memory checkpoint of the same step."""
     world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, persists=True))
     world.begin(5)
     held = tuple(replace(world.own(rank, 5)[0], source="memory") for rank in range(4))
@@ -554,7 +555,20 @@ def test_all_shards_of_the_last_step_come_from_memory_if_one_of_them_must() -> N
     world.die("b/0")
     world.out(5, world.own)
     (persist,) = (effect for effect in world.effects if isinstance(effect, ev.Persist))
-    assert (persist.worker.node, persist.shards, persist.from_memory) == ("b", (0, 1, 2, 3), True)
+    assert (persist.worker.node, persist.copies) == ("b", held)
+
+
+def test_a_section_that_the_job_has_given_up_does_not_come_back() -> None:
+    world = World(2, Parallel(tensor=(2,)), Config(num_spares=0))
+    world.begin(5)
+    held = (world.replica(rank, 5)[0] for rank in range(2))
+    late = tuple(replace(its, source="memory", num_sections=1) for its in held)
+    world.die("b/0")
+    world.out(5)
+    world.tell(ev.CheckpointsInMemory("b", late))
+    world.die("b/1")
+    world.out(5)
+    assert (world.plan.generation, world.plan.resume_point.version) == (2, (5, 0))
 
 
 def test_an_older_step_is_named_where_only_it_is_whole() -> None:

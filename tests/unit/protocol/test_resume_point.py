@@ -8,7 +8,7 @@ import random
 import pytest
 
 from resilient.protocol import resume_point
-from resilient.protocol.model import Group, ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.model import Group, ResumeKind, ResumePoint, SourceName, StateCopy, Version
 from resilient.protocol.ranks import bit
 
 
@@ -131,5 +131,97 @@ def test_against_a_search_through_all_steps() -> None:
     for told in itertools.product([("41", "40"), ("41",), ("40",), ()], repeat=3):
         groups = held(*(f"{rank}/3:{','.join(steps)}" for rank, steps in enumerate(told)))
         whole = [step for step in (40, 41) if all(str(step) in steps for steps in told)]
-        found = resume_point.newest_whole(groups)
+        found = resume_point.choose_copies(groups)
         assert (found.step if found else None) == max(whole, default=None), told
+
+
+def label(shard: int, source: SourceName = "live", num_sections: int = 0) -> StateCopy:
+    return StateCopy(8, source, 1, shard, 2, 7, num_sections)
+
+
+IN_MEMORY = label(0, "memory"), label(1, "memory")
+
+
+@pytest.mark.parametrize(
+    ("told", "givers"),
+    [
+        pytest.param(
+            [(label(0), *IN_MEMORY), (label(1), *IN_MEMORY)],
+            [{0: label(0)}, {1: label(1)}],
+            id="no checkpoint is read if the processes have everything",
+        ),
+        pytest.param(
+            [(label(0), *IN_MEMORY), ()],
+            [{0: IN_MEMORY[0]}, {0: IN_MEMORY[1]}],
+            id="a checkpoint that is needed gives all its shards",
+        ),
+        pytest.param(
+            [(label(0), IN_MEMORY[1]), ()],
+            [{0: label(0)}, {0: IN_MEMORY[1]}],
+            id="a process gives the shard that the checkpoint lacks",
+        ),
+        pytest.param(
+            [(label(0, "live", 1), IN_MEMORY[1]), ()],
+            None,
+            id="a shard with a section is not mixed with one without it",
+        ),
+        pytest.param(
+            [(label(0, "live", 1),), (label(0),), (label(1), label(1, "prepared", 1))],
+            [{0: label(0, "live", 1)}, {2: label(1, "prepared", 1)}],
+            id="a section counts if any rank has ended it",
+        ),
+        pytest.param(
+            [(label(0), label(0, "prepared", 1)), (label(1), label(1, "prepared", 1))],
+            [{0: label(0)}, {1: label(1)}],
+            id="a section does not count if all ranks have only prepared it",
+        ),
+        pytest.param(
+            [(label(0, "memory", 1), label(1, "memory", 1), *IN_MEMORY)],
+            [{0: label(0, "memory", 1)}, {0: label(1, "memory", 1)}],
+            id="of two checkpoints of a step, the one after the section is read",
+        ),
+        pytest.param(
+            [(label(0), label(0, "copy")), (label(0, "copy"), label(1))],
+            [{0: label(0), 1: label(0, "copy")}, {1: label(1)}],
+            id="a process keeps its own tensors",
+        ),
+    ],
+)
+def test_the_copies_that_belong_together_are_chosen(told, givers) -> None:
+    choice = resume_point.choose_copies((bit(rank), its) for rank, its in enumerate(told))
+    assert (choice and [choice.givers(shard) for shard in range(2)]) == givers
+
+
+def test_a_repeated_step_does_not_come_from_the_branch_that_was_given_up() -> None:
+    point = ResumePoint(ResumeKind.MEMORY, 8, first_generation=2)
+    found = [point.is_in(StateCopy(8, generation=generation)) for generation in (1, 2, 3)]
+    assert found == [False, True, True]
+
+
+def test_any_copies_give_the_newest_whole_version_from_the_nearest_places() -> None:
+    def whole(copies: list[StateCopy]) -> list[Version]:
+        there = {(its.version, its.sharding_id, its.shard) for its in copies}
+        return [
+            its.version
+            for its in copies
+            if all((its.version, its.sharding_id, i) in there for i in range(its.num_shards))
+        ]
+
+    for seed in range(2000):
+        draw, groups = random.Random(seed), []
+        for _ in range(draw.randrange(20)):
+            step, num_sections, generation = (draw.randrange(2) for _ in range(3))
+            size, source = draw.choice([2, 3]), draw.choice(["live", "copy", "memory"])
+            shard = draw.randrange(size), size, size
+            its = StateCopy(step, source, generation, *shard, num_sections)
+            groups.append((draw.randrange(1, 8), (its,)))
+        copies, choice = [its for _, (its,) in groups], resume_point.choose_copies(groups)
+        assert (choice and choice.version) == max(whole(copies), default=None), seed
+        if choice is None:
+            continue
+        in_processes = whole([its for its in copies if its.source != "memory"])
+        assert (choice.distance == 0) == (choice.version in in_processes), seed
+        # The ranks see only the copies of the resume point, in another order.
+        point = resume_point.newest_resume_point(groups, committed_step=1, persisted_step=None)
+        again = resume_point.choose_copies(its for its in groups[::-1] if point.is_in(its[1][0]))
+        assert all(again.givers(shard) == choice.givers(shard) for shard in choice.copies), seed

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from resilient.state.moving import routes
-from resilient.state.moving.routes import Offer
 
 
 @pytest.mark.parametrize(
@@ -35,48 +34,6 @@ def test_all_lost_shards_move_in_the_same_round() -> None:
         {0: ([2, 3], [0]), 1: ([2, 3], [1])}
     ]
     assert routes.rounds_of({0: [0], 1: [1]}, range(2), [0, 0]) == []
-
-
-def own(shard: int, generation: int = 1, num_sections: int = 0) -> Offer:
-    return Offer(shard, 2, generation, num_sections, is_own=True)
-
-
-def in_memory(shard: int, generation: int = 1) -> Offer:
-    return Offer(shard, 2, generation, is_in_memory=True)
-
-
-@pytest.mark.parametrize(
-    ("offers", "chosen"),
-    [
-        pytest.param(
-            [[own(0), in_memory(0), in_memory(1)], [own(1), in_memory(0), in_memory(1)]],
-            {0: {0: own(0)}, 1: {1: own(1)}},
-            id="no checkpoint is read if the processes have everything",
-        ),
-        pytest.param(
-            [[own(0), in_memory(0), in_memory(1)], []],
-            {0: {0: in_memory(0)}, 1: {0: in_memory(1)}},
-            id="a checkpoint is not mixed with the state of a process",
-        ),
-        pytest.param(
-            [[in_memory(0, 1), in_memory(1, 2)], [in_memory(0, 2), in_memory(1, 1)]],
-            {0: {1: in_memory(0, 2)}, 1: {0: in_memory(1, 2)}},
-            id="a repeated step comes from the newest generation",
-        ),
-        pytest.param(
-            [[own(0, num_sections=1), Offer(1, 2, 1)], [own(0), Offer(1, 2, 0)]],
-            {0: {0: own(0, num_sections=1)}, 1: {0: Offer(1, 2, 1)}},
-            id="a section counts if any replica has ended it",
-        ),
-        pytest.param(
-            [[in_memory(0)._replace(num_sections=1), in_memory(0)]],
-            {0: {0: in_memory(0)._replace(num_sections=1)}},
-            id="of two checkpoints of a step, the one after the section is read",
-        ),
-    ],
-)
-def test_the_ranks_choose_the_parts_that_belong_together(offers, chosen) -> None:
-    assert routes.choose_offers(offers) == chosen
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from resilient.protocol.model import (
     Slot,
     Symptom,
 )
-from resilient.protocol.resume_point import newest_whole
+from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import describe_status
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.members.waits import describe_nodes
@@ -251,7 +251,7 @@ def _skips_code(state: JobState, fault: Fault) -> bool:
         places = [(group.stack.step, fault.in_section) for group in begun]
     elif _is_own_crash(fault):
         places = [(fault.step, fault.in_section)]
-    if not places or state.plan is None or (kept := newest_whole(state.held())) is None:
+    if not places or state.plan is None or (kept := choose_copies(state.held())) is None:
         return False
     ((step, in_section),) = places
     return step is not None and state.plan.resume_point.step <= step < kept.step + in_section
@@ -417,7 +417,7 @@ def _is_catching_up(state: JobState) -> bool:
     """Return whether the ranks still have steps that the generation has repeated, so that the next
     one begins later."""
     assert state.plan is not None
-    kept = newest_whole(state.held())
+    kept = choose_copies(state.held())
     return kept is not None and kept.step > state.plan.resume_point.step
 
 

@@ -92,6 +92,7 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Status,
+    Version,
     WaitKind,
     Worker,
 )
@@ -615,7 +616,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     slots = {member.slot for member in wrong}
     draft.set(mismatch=mismatch, excluded=state.excluded | slots, unhealthy=state.unhealthy - slots)
     # A node that is unreachable now may return later with a copy of an unverified step.
-    continue_from(draft, state.plan.generation + 1, mismatch.verified_step)
+    continue_from(draft, state.plan.generation + 1, Version.last_of(mismatch.verified_step))
     draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
         abort(draft, f"{mismatch}, so the job returns to the last verified checkpoint")

@@ -15,10 +15,20 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import INSIDE, Outcome, Phase, Slot, Status, Wait, WaitKind, Worker
+from resilient.protocol.model import (
+    INSIDE,
+    Outcome,
+    Phase,
+    Slot,
+    StateCopy,
+    Status,
+    Wait,
+    WaitKind,
+    Worker,
+)
 from resilient.protocol.ranks import Ranks, bit, full, iterate
 from resilient.protocol.ranks import count as count_ranks
-from resilient.protocol.resume_point import Whole, is_newer_with, newest_whole
+from resilient.protocol.resume_point import Choice, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import why_not_done
 from resilient_run.decisions.job.orders import kill_if_late, wait_for_killed
@@ -113,16 +123,14 @@ class _LastStep(NamedTuple):
     """The newest step that some workers and nodes have together.
 
     Attributes:
-        writers: for each shard, a worker that has it or can read it.
+        writers: for each shard, a worker that has it or can read it, and its copy.
         unread: the nodes whose memory is needed, but on which no worker waits. Their shards are
             missing in `writers`.
-        from_memory: at least one shard must come from a memory checkpoint.
     """
 
-    whole: Whole
-    writers: list[Worker]
+    whole: Choice
+    writers: list[tuple[Worker, StateCopy]]
     unread: set[str]
-    from_memory: bool
 
 
 def newest_held(state: JobState) -> int:
@@ -152,29 +160,30 @@ def _last_step(state: JobState, nodes: Iterable[str]) -> _LastStep | None:
     held += [(bit(i), state.unranked[w].state_copies) for i, w in enumerate(outside, num_ranks)]
     in_memory = {node: state.memory_of(node) for node in sorted(nodes)}
     first_node = num_ranks + len(outside)  # the bits from here on stand for the memories of nodes
-    from_memory = is_newer_with(held, in_memory.values())
-    if from_memory:
-        held += [(bit(i), its) for i, its in enumerate(in_memory.values(), first_node)]
-    newest = newest_whole(held)
+    held += [(bit(i), its) for i, its in enumerate(in_memory.values(), first_node)]
+    newest = choose_copies(held)
     if newest is None:
         return None
-    last, names, readers = _LastStep(newest, [], set(), from_memory), [*in_memory], _readers(state)
-    for _, holders in sorted(newest.source_ranks.items()):
-        # The state of a worker may include a section that has run after the memory checkpoint. So
-        # if one shard must come from the checkpoint, all others should come from it, too.
-        places = [names[i] for i in iterate(holders >> first_node)]
-        workers = [readers[node] for node in places if node in readers]
-        workers = workers or _workers_among(state, holders & full(first_node), outside)
-        last.writers.extend(sorted(workers)[:1])
-        last.unread.update(() if workers else places[:1])
+    last, names, readers = _LastStep(newest, [], set()), [*in_memory], _readers(state)
+    for shard, holders in newest.holders().items():
+        # As in a restore, a checkpoint that is needed for one shard gives all shards that it can.
+        places = {names[i]: first_node + i for i in iterate(holders >> first_node)}
+        workers = [(readers[node], i) for node, i in places.items() if node in readers]
+        if workers := workers or _workers_among(state, holders & full(first_node), outside):
+            writer, holder = min(workers)
+            last.writers.append((writer, newest.copy_of(shard, holder)))
+        else:
+            last.unread.add(min(places))
     return last
 
 
-def _workers_among(state: JobState, holders: Ranks, outside: list[Worker]) -> list[Worker]:
-    """Return the first of these ranks, and the workers outside, whose bits follow the ranks."""
-    num_ranks = _num_ranks(state)
-    first = state.workers_of(holders & full(num_ranks))[:1]
-    return first + [outside[place] for place in iterate(holders >> num_ranks)]
+def _workers_among(
+    state: JobState, holders: Ranks, outside: list[Worker]
+) -> list[tuple[Worker, int]]:
+    """Return these holders with their bits. The bits of the workers outside follow the ranks."""
+    members = state.plan.members if state.plan else ()
+    size = len(members)
+    return [(members[i].worker if i < size else outside[i - size], i) for i in iterate(holders)]
 
 
 def _num_ranks(state: JobState) -> int:
@@ -192,12 +201,13 @@ def _disk_text(state: JobState) -> str:
 
 
 def _is_due(state: JobState, last: _LastStep | None) -> bool:
-    """Return whether this step must be written. A checkpoint of the same step may lack a section,
-    which only its writer can find out."""
+    """Return whether this step must be written. A checkpoint of the same step may lack a section
+    that the workers have, which only its writer can find out."""
     if last is None or not state.config.persists or last.whole.step < max(_on_disk(state), 1):
         return False
     is_written = state.ending is not None and state.ending.is_written
-    return last.whole.step > _on_disk(state) or (last.whole.num_sections > 0 and not is_written)
+    has_section = last.whole.version.num_sections > 0 and not last.whole.distance
+    return last.whole.step > _on_disk(state) or (has_section and not is_written)
 
 
 def _write_or_close(draft: DecisionDraft) -> None:
@@ -246,16 +256,16 @@ def _start_reader(draft: DecisionDraft, node: str) -> bool:
 
 def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
     """Have the workers write the last step."""
-    whole, writers, _, from_memory = last
+    whole, writers = last.whole, [writer for writer, _ in last.writers]
     # A new leader does not know the attempts of the old one, but its clock has another value.
     # A monotonic clock may have any origin.
     attempt = max(ending.attempt + 1, int(1000 * abs(draft.now_s)))
     publisher = writers[0]
     others = frozenset(writers) - {publisher}
     draft.set_ending(publisher=publisher, shard_writers=others, attempt=attempt)
-    shards: dict[Worker, list[int]] = {}
-    for shard, writer in enumerate(writers):
-        shards.setdefault(writer, []).append(shard)
+    copies: dict[Worker, list[StateCopy]] = {}
+    for writer, state_copy in last.writers:
+        copies.setdefault(writer, []).append(state_copy)
     # The small state of a dead rank is only in memory, and a full disk has refused that of every
     # rank. A worker on their node passes it on, or else one on the next node.
     has_left = 0 if ending.num_failures else draft.state.roster.alive
@@ -264,10 +274,9 @@ def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
     following = dict(zip(ring, ring[1:] + ring[:1], strict=True))
     nodes = {its.node if its.node in readers else following[its.node] for its in lacking}
     nodes -= {writer.node for writer in writers}
-    shards |= {its: [] for node, its in sorted(readers.items()) if node in nodes}
-    for writer, its in shards.items():
-        what = whole.step, whole.sharding_id, tuple(its)
-        draft.do(ev.Persist(writer, *what, attempt, from_memory, whole.num_sections))
+    copies |= {its: [] for node, its in sorted(readers.items()) if node in nodes}
+    for writer, its in copies.items():
+        draft.do(ev.Persist(writer, whole.step, tuple(its), attempt))
     _wait_for_disk(draft, f"step {whole.step} to be on disk")
     draft.why(f"{ending.reason}; writing step {whole.step} to disk")
 

@@ -40,7 +40,7 @@ from resilient.protocol.model import (
     Slot,
 )
 from resilient.protocol.ranks import Ranks, describe, from_ranks, has
-from resilient.protocol.resume_point import newest_whole
+from resilient.protocol.resume_point import newest_step
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults.policy import (
     ANY_FAULT,
@@ -158,8 +158,7 @@ def have_replicas(state: JobState, ranks: Ranks) -> bool:
     """Return whether the death of these ranks would lose no step. All must have reported."""
     held = state.held()
     others = [(its & ~ranks, what) for its, what in held if its & ~ranks]
-    before, after = newest_whole(held), newest_whole(others)
-    return before is not None and after is not None and after.step >= before.step
+    return 0 <= newest_step(held) <= newest_step(others)
 
 
 def _after_exchange(

@@ -38,6 +38,7 @@ from resilient.protocol.model import (
     ResumePoint,
     Slot,
     Status,
+    Version,
     Wait,
     WaitKind,
     Worker,
@@ -82,7 +83,7 @@ from resilient_run.decisions.state import (
     WorkerState,
 )
 
-MAX_RESUME_STEPS = 1000
+MAX_RESUME_POINTS = 1000
 MAX_FAILED_SCANS = 2
 FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STORE)
 FOR_CUT_OFF = (WaitKind.NEWER_STEP, WaitKind.ORPHANS)
@@ -614,12 +615,13 @@ def _next_plan(
 
 def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
     """Return the resume point with what the job knows about the origin of its step."""
-    first_step = state.resume_steps[0][1] if state.resume_steps else point.step
+    first_step = state.resumed_from[0][1].step if state.resumed_from else point.step
     return replace(
         point,
         is_start=0 < point.step <= first_step,
         damaged_steps=state.damaged_steps,
         report_step=machines.deciding_step(state),
+        first_generation=state.first_generation_of(point.version),
     )
 
 
@@ -662,7 +664,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
     _hand_over(draft, plan)
     _make_spares(draft, plan)
-    continue_from(draft, plan.generation, point.step)
+    continue_from(draft, plan.generation, point.version)
     draft.know(point.step)
     was_young = state.is_young and point.kind is ResumeKind.MEMORY
     draft.set(
@@ -710,14 +712,14 @@ def _make_spares(draft: DecisionDraft, plan: Plan) -> None:
             draft.change(worker, slot=None)
 
 
-def continue_from(draft: DecisionDraft, generation: int, step: int) -> None:
-    """Drop the copies that earlier generations have made of steps after this one.
+def continue_from(draft: DecisionDraft, generation: int, version: Version) -> None:
+    """Drop the copies that earlier generations have made of versions after this one.
 
-    The job has abandoned these steps. A rank that used such a copy would have different
+    The job has abandoned these versions. A rank that used such a copy would have different
     parameters.
     """
-    kept = [pair for pair in draft.state.resume_steps if pair[1] < step]
-    draft.set(resume_steps=(*kept[:1], *kept[1:][-MAX_RESUME_STEPS:], (generation, step)))
+    kept = [pair for pair in draft.state.resumed_from if pair[1] < version]
+    draft.set(resumed_from=(*kept[:1], *kept[1:][-MAX_RESUME_POINTS:], (generation, version)))
     held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
     for worker, known in held:
         draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))

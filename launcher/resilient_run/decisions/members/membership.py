@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from resilient.protocol.model import Group, Member, Phase, Plan, Slot, StateCopy, Status, Worker
 from resilient.protocol.ranks import Ranks, bit, count, from_ranks, full, has, iterate
-from resilient.protocol.resume_point import Whole, is_newer_with, newest_whole
+from resilient.protocol.resume_point import Choice, choose_copies, newest_step
 from resilient_run.decisions.members.standby import (
     Standby,
     idle_nodes,
@@ -332,8 +332,7 @@ def _ranks_to_move(state: JobState, barred: Ranks) -> Ranks:
 
 def _newest_step(state: JobState, ranks: Ranks) -> int:
     """Return the newest whole step that these ranks have together, or -1."""
-    whole = newest_whole((held, what) for held, what in state.roster.state_copies if held & ranks)
-    return -1 if whole is None else whole.step
+    return newest_step((held, what) for held, what in state.roster.state_copies if held & ranks)
 
 
 _NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
@@ -360,9 +359,9 @@ def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], froz
     held = [(bit(i), tuple(ready.get(node, ()))) for i, node in enumerate(nodes)]
     memory = [(bit(i), state.memory_of(node)) for i, node in enumerate(nodes)]
     readable = [group for group, node in zip(memory, nodes, strict=True) if node in ready]
-    if not waits and (known_step >= 0 or newest_whole(held + readable) or not state.may_grow):
+    if not waits and (known_step >= 0 or choose_copies(held + readable) or not state.may_grow):
         memory = readable
-    newest = newest_whole(held + memory if is_newer_with(held, dict(memory).values()) else held)
+    newest = choose_copies(held + memory)
     if newest is None or newest.step <= known_step:
         return _NO_SOURCES
     sources = frozenset(nodes[i] for i in iterate(_fewest_holders(newest)))
@@ -385,10 +384,10 @@ def _held_on_ready_nodes(state: JobState, stay: Ranks) -> dict[str, list[StateCo
     return ready
 
 
-def _fewest_holders(whole: Whole) -> Ranks:
+def _fewest_holders(whole: Choice) -> Ranks:
     """Return a small set of holders that has every shard. Rare shards are covered first."""
     needed = 0
-    for holders in sorted(whole.source_ranks.values(), key=count):
+    for holders in sorted(whole.holders().values(), key=count):
         if not holders & needed:
             needed |= bit(next(iterate(holders)))
     return needed
@@ -459,10 +458,7 @@ def members_of(state: JobState, chosen: Membership) -> tuple[Member, ...]:
 
 def memory_checkpoints_for(state: JobState, chosen: Membership) -> list[Group]:
     """Return the checkpoints that the ranks of the next generation can read from the memory of
-    their nodes.
-
-    These checkpoints are used only if they make a newer step available than the ranks have.
-    """
+    their nodes."""
     assert state.plan is not None
     if not any(state.in_memory.values()):
         return []

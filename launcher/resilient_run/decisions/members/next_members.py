@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from resilient.protocol.model import Group, ResumePoint
-from resilient.protocol.resume_point import is_newer_with, newest_resume_point, newest_whole
+from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
 from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.membership import Membership, held_by, memory_checkpoints_for
 from resilient_run.decisions.members.placement import held_by_all, why_no_mesh
@@ -56,13 +56,12 @@ def find_state(state: JobState, chosen: Membership) -> Found:
     last = state.plan
     assert last is not None
     held = held_by(state, chosen) if state.parallel is None else held_by_all(state, chosen)
-    whole = newest_whole(held)
+    whole = choose_copies(held)
     is_checkpoint = whole is None
     if whole is None or whole.step < state.committed_step:
         # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
-        in_memory = memory_checkpoints_for(state, chosen)
-        is_checkpoint = is_checkpoint or is_newer_with(held, (what for _, what in in_memory))
-        held += in_memory if is_checkpoint else []
+        held += memory_checkpoints_for(state, chosen)
+        is_checkpoint = whole is None or newest_step(held) > whole.step
     if whole is not None and last.mesh is not None:
         # A mesh continues from the peer checkpoints of its last generation at once. Older shards
         # count like a checkpoint on disk: unreachable nodes get time to return with newer ones.

@@ -38,7 +38,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import bit, from_ranks, from_spans, full, iterate, spans
-from resilient.protocol.resume_point import is_newer_with, newest_resume_point, newest_whole
+from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
 from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.membership import Membership, leaving_ranks
 from resilient_run.decisions.state import JobState
@@ -123,8 +123,10 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     if is_faster(fastest(parallel, _counts([*ready, *_waited_for(state, chosen)])), now):
         return chosen
     awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
-    if any(awaited) and is_newer_with(held_by_all(state, chosen), awaited):
-        return chosen
+    if any(awaited):
+        held = held_by_all(state, chosen)
+        if newest_step(held + [(bit(0), what) for what in awaited]) > newest_step(held):
+            return chosen
     return dataclasses.replace(
         chosen, waiting=0, to_start=(), dropped=chosen.dropped | chosen.waiting, moves={}
     )
@@ -150,19 +152,17 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
     others += [(worker, state_copies) for worker, state_copies in givers if state_copies]
     readers = {worker.node: worker for worker in sorted([*workers.values(), *dict(givers)])}
     in_memory = {node: in_memory_of(state, node) for node in readers}
-    if is_newer_with(_held_by_workers(state, chosen), in_memory.values()):
-        # Each worker can read the memory checkpoints of its node.
-        ranks_on: dict[str, int] = {}
-        for rank, slot in enumerate(layout.slots):
-            ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
-        held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
-        giving = dict(others)
-        for node, worker in readers.items():
-            if node not in ranks_on and in_memory[node]:
-                giving[worker] = giving.get(worker, ()) + in_memory[node]
-        others = sorted(giving.items())
+    # Each worker can read the memory checkpoints of its node.
+    ranks_on: dict[str, int] = {}
+    for rank, slot in enumerate(layout.slots):
+        ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
+    held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
+    giving = dict(others)
+    for node, worker in readers.items():
+        if node not in ranks_on and in_memory[node]:
+            giving[worker] = giving.get(worker, ()) + in_memory[node]
     idle = _idle_slots(state, chosen, layout)
-    return PlacedMesh(layout, tuple(members), idle, held, tuple(others))
+    return PlacedMesh(layout, tuple(members), idle, held, tuple(sorted(giving.items())))
 
 
 def layout_of(plan: Plan) -> MeshLayout | None:
@@ -190,13 +190,13 @@ def resume_point_with_donors(
     resume_point = newest_resume_point(
         everyone, committed_step=committed_step, persisted_step=persisted_step
     )
-    whole = newest_whole(everyone)
+    whole = choose_copies(everyone)
     if resume_point is None or resume_point.kind is not ResumeKind.MEMORY or whole is None:
         return resume_point, ()
     inside = full(size)
     donors: list[tuple[Worker, int]] = []
     given = 0
-    for _, ranks in sorted(whole.source_ranks.items()):
+    for _, ranks in sorted(whole.holders().items()):
         if not ranks & inside and not ranks & given:
             first = next(iterate(ranks))
             given |= bit(first)

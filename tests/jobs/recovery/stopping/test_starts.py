@@ -390,6 +390,55 @@ def test_a_checkpoint_is_written_again_after_a_section_of_its_step(launcher, tmp
         assert group.hyperparameters["lr"] == 0.5
 
 
+VOTING_SCRIPT = """
+import os, sys, torch, resilient
+from torch.distributed.fsdp import fully_shard
+from tests.support.waiting import wait_at_gate
+
+def interrupt(**_):
+    wait_at_gate(lambda: os.path.exists("stopping" if sys.argv[1:] else "ended"))
+    raise RuntimeError("this rank does not learn the result of the vote")
+
+@resilient.train
+def main(job):
+    model = fully_shard(torch.nn.Linear(2, 2))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    job.protect(model=model, optimizer=optimizer)
+    if job.step:
+        print(f"step {job.step}: {optimizer.param_groups[0]['lr']}\\n", end="", flush=True)
+    while job.step < 4:
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        job.commit()
+        if job.step == 3:
+            with job.section("evaluation"):
+                optimizer.param_groups[0]["lr"] = 0.5
+                if job.rank == 1:
+                    job._call.context.protected.sections.end = interrupt
+            open("ended", "w").close()
+
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ends", [False, True])
+def test_a_shard_that_has_only_voted_for_a_section_includes_it(launcher, tmp_path, ends):
+    """The job continues with the section, or writes it to its last checkpoint."""
+    options = "--nproc-per-node=2", f"--checkpoint-dir={tmp_path / 'checkpoints'}"
+    script = launcher.script(VOTING_SCRIPT)
+    if ends:
+        run = launcher(*options, script, "stop")
+        wait_until((tmp_path / "ended").exists, "the end of the section", lambda: run.stderr)
+        run.signal(signal.SIGTERM)
+        wait_until(lambda: run.events("DrainRequested"), "the agent is asked to stop")
+        (tmp_path / "stopping").touch()
+        assert run.wait() == 75, run.stderr
+    run = launcher(*options, script)
+    assert run.wait() == 0, run.stderr
+    assert run.stdout.splitlines() == ["step 3: 0.5"] * 2, run.stderr
+
+
 # ---------------------------------------------------------------- the code after the training
 
 ENDINGS_SCRIPT = """
