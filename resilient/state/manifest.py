@@ -126,7 +126,7 @@ def with_parameter(name: str, old: str, new: str) -> str:
     return name.replace(f".state.{old}.", f".state.{new}.", 1)
 
 
-class Division(Enum):
+class StateDivision(Enum):
     """The way in which a generation divides the state into shards."""
 
     WHOLE = "whole"  # each rank has the whole state, as with DDP
@@ -146,7 +146,7 @@ class Placement(Struct, frozen=True):
     """
 
     mesh: Mesh = (1, 1, 1)
-    division: Division = Division.WHOLE
+    division: StateDivision = StateDivision.WHOLE
     sharding_id: int = 0
     shard: int = 0
     num_shards: int = 1
@@ -161,7 +161,7 @@ class Placement(Struct, frozen=True):
 
     @property
     def has_mesh(self) -> bool:
-        return self.division is Division.MESH
+        return self.division is StateDivision.MESH
 
     def state_copy(self, step: int, source: SourceName, num_sections: int) -> StateCopy:
         """Return the label of a copy of this part."""

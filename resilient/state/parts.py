@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.state.encoding import dtype_name
-from resilient.state.manifest import Division, Entry, Kind, Manifest, Metadata, Scope, entry_of
+from resilient.state.manifest import Entry, Kind, Manifest, Metadata, Scope, StateDivision, entry_of
 from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import local_tensor
 
@@ -71,7 +71,7 @@ def as_part(snapshot: StateSnapshot, manifest: Manifest | None = None) -> Part:
         manifest: has everything but the step and the entries.
     """
     manifest, entries, tensors = manifest or Manifest(), {}, {}
-    is_by_rank = manifest.placement.division is Division.BY_RANK
+    is_by_rank = manifest.placement.division is StateDivision.BY_RANK
     for kind in KINDS:
         for name, tensor in snapshot.of_kind(kind).items():
             tensors[name] = local_tensor(tensor)

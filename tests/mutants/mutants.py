@@ -36,7 +36,7 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
-DISK = "tests/components/state/test_places_disk.py::"
+DISK = "tests/components/state/places/test_checkpoint_writer.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
 DATA = "tests/components/data/test_loader.py::"

@@ -108,16 +108,10 @@ class PeerReceiver:
 
     def _store(self, connection: socket.socket) -> bytes:
         memory, record = self._memory, _read(connection, _RECORD.size + _PREFIX.size)
-        sent = MemoryCheckpoint._make(_RECORD.unpack_from(record))
-        frozen = FrozenPrefix._make(_PREFIX.unpack_from(record, _RECORD.size))
-        index = sent.slot // SLOTS_PER_SHARD
-        is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
-        has_size = 0 <= frozen.num_bytes < sent.num_bytes
-        if not (is_shard and 0 <= index < MAX_SHARDS and has_size and sent.step >= 0):
-            raise ConnectionError("the record is malformed")
+        sent, frozen = _unpack(record)
         if sent.generation != memory.generation:
             raise ConnectionError("the checkpoint does not belong to this generation")
-        pair = slots_of(index).received
+        pair = slots_of(sent.slot // SLOTS_PER_SHARD).received
         with self._lock:
             self._owners[pair] = connection
         held = {its.slot: its.turn for its in memory.checkpoints() if its.slot in pair}
@@ -173,6 +167,18 @@ class PeerReceiver:
                 memory.write_bytes(slot, start, memory.read_bytes(other, start, size))
             connection.sendall(_WAIT)
         return frozen.num_bytes if memory.frozen(other) == frozen else 0  # else it was freed
+
+
+def _unpack(record: bytes) -> tuple[MemoryCheckpoint, FrozenPrefix]:
+    """Return what a sender announces. Raise ConnectionError if this is impossible."""
+    sent = MemoryCheckpoint._make(_RECORD.unpack_from(record))
+    frozen = FrozenPrefix._make(_PREFIX.unpack_from(record, _RECORD.size))
+    index = sent.slot // SLOTS_PER_SHARD
+    is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
+    has_size = 0 <= frozen.num_bytes < sent.num_bytes
+    if not (is_shard and 0 <= index < MAX_SHARDS and has_size and sent.step >= 0):
+        raise ConnectionError("the record is malformed")
+    return sent, frozen
 
 
 def _chunks(first: int, end: int) -> Iterator[tuple[int, int]]:

@@ -16,7 +16,7 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.keeping.memory import MemorySaver
-from resilient.state.manifest import Division
+from resilient.state.manifest import StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.restore import Restoration
 from resilient.state.moving.sharding import divide
@@ -160,7 +160,7 @@ class Replicas:
         assert live.committed is not None
         size, step, group = context.world_size, live.committed.step, context.peers()
         self._unused = unused or self._unused
-        placement = divide(live.placement, Division.BY_RANK, range(size), context.rank)
+        placement = divide(live.placement, StateDivision.BY_RANK, range(size), context.rank)
         placement = msgspec.structs.replace(placement, was_resized=self._unused is not None)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_unsharded()  # they would give all ranks the state of one

@@ -30,7 +30,7 @@ from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
-from resilient.state.manifest import Division, Manifest, Mesh, Placement
+from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.routes import (
@@ -92,7 +92,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     orders: list[int]
     shard: int
     labels: tuple[tuple[Any, ...], ...]
-    division: Division | None
+    division: StateDivision | None
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
 
@@ -154,8 +154,10 @@ class Restoration:
             shard_checks.check_protectable(registry)
             self._layouts = exchange({rank: self._modules().manifest}, group, self._orders)
             self.shards = self._layouts.shards(place.world_size)
-            self.placement = divide(place, Division.MESH, self.shards, rank, self._layouts.digest)
-        self._old_division: Division | None = None  # see `_Report`
+            self.placement = divide(
+                place, StateDivision.MESH, self.shards, rank, self._layouts.digest
+            )
+        self._old_division: StateDivision | None = None  # see `_Report`
         self.old_owners: Owners = {}
         self.options: list[RankOptions] = []
         self.had_no_replicas = self.reads_memory = False
@@ -172,7 +174,7 @@ class Restoration:
 
     @property
     def _has_new_boxes(self) -> bool:
-        has_mesh = Division.MESH in (self._old_division, self.placement.division)
+        has_mesh = StateDivision.MESH in (self._old_division, self.placement.division)
         return has_mesh and self._old_id != self.placement.sharding_id
 
     @property
@@ -216,11 +218,11 @@ class Restoration:
             self._reports = [decoder.decode(data) for data in gathered]
         self.options = [its.options for its in self._reports]
         self._old_division = next((its.division for its in self._reports if its.division), None)
-        if self._old_division is Division.BY_RANK:
+        if self._old_division is StateDivision.BY_RANK:
             self.shards = list(range(len(self.shards)))
-            self.placement = divide(self.placement, Division.BY_RANK, self.shards, self._rank)
+            self.placement = divide(self.placement, StateDivision.BY_RANK, self.shards, self._rank)
         was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
-        self.had_no_replicas = was_alone or self._old_division is Division.MESH
+        self.had_no_replicas = was_alone or self._old_division is StateDivision.MESH
         first = self._reports[0]
         for rank, its in enumerate(() if self.placement.has_mesh else self._reports):
             if its.num_optimizers != first.num_optimizers:
@@ -289,7 +291,7 @@ class Restoration:
             self._take_owners(part.manifest.placement.owners)
         part = without(part, self._registry.of_some - self._registry.objects.keys())
         snapshot = self._load(part, may_lack=is_start or not step)
-        if self.placement.division is Division.BY_RANK:
+        if self.placement.division is StateDivision.BY_RANK:
             self._spread(part.manifest.placement, parts, note)
         return snapshot
 

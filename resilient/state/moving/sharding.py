@@ -23,7 +23,7 @@ from resilient.state.boxes import Even, MeshAxis, Span, divided
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.fingerprint import digest_of, id_of
 from resilient.state.gather import gather_grouped
-from resilient.state.manifest import Division, Entry, Manifest, Placement, with_parameter
+from resilient.state.manifest import Entry, Manifest, Placement, StateDivision, with_parameter
 from resilient.state.moving.reshard_plan import (
     Edges,
     Grid,
@@ -99,7 +99,7 @@ class Layouts(NamedTuple):
 
 
 def divide(
-    place: Placement, division: Division, shards: Sequence[int], rank: int, digest: int = 0
+    place: Placement, division: StateDivision, shards: Sequence[int], rank: int, digest: int = 0
 ) -> Placement:
     """Return the placement of a rank in a state with shards.
 

@@ -64,7 +64,9 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
     with (tmp_path / "log.txt").open("w") as log:
         for _ in range(10):
             fds = [log.fileno(), log.fileno(), memory.fd]
-            pid = warm.fork("tests.components.state.test_memory_checkpoint:write_for_ever", [], fds)
+            pid = warm.fork(
+                "tests.components.state.places.test_memory_checkpoint:write_for_ever", [], fds
+            )
             until = newest + random.randint(1, 5)
             wait_until(
                 lambda: any(its.step >= until for its in memory.checkpoints()),  # noqa: B023

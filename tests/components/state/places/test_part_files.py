@@ -26,7 +26,7 @@ from resilient.state.places.part_files import PartImage, read_image
 from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
-from tests.components.state import test_places_disk as disk
+from tests.components.state.places import test_checkpoint_writer as disk
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
 from tests.components.state.writing import writer_of
 

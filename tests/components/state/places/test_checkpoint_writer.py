@@ -54,7 +54,7 @@ from tests.components.state.writing import part_of, scan, writer_of
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[4]
 
 
 TENSORS, MANIFEST, METADATA = tensors_name(0), manifest_name(0), metadata_name(0)
