@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import msgspec
@@ -59,6 +60,7 @@ _FACTORIES: dict[str | None, Any] = {
 }
 
 
+@cache
 def dtype_name(dtype: torch.dtype) -> str:
     """Return the name under which a dtype is stored and sent, such as "float32"."""
     return str(dtype).removeprefix("torch.")

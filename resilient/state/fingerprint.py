@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from array import array
+import io
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -20,11 +21,14 @@ NUM_SAMPLES = 1024
 """The number of elements in the sample of a large tensor, approximately."""
 
 
-def checksums_of(tensors: Tensors) -> dict[str, int]:
+def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[str, int]:
     """Return a checksum of each tensor. The device of the tensor does most of the work.
 
     The 64-bit words of a tensor are read as a matrix, and each column is added up. So two changes
     can cancel each other only if they are in the same column.
+
+    Args:
+        widths: the numbers of columns. The tensor is read once for each of them.
     """
     by_device: dict[torch.device, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
@@ -34,15 +38,21 @@ def checksums_of(tensors: Tensors) -> dict[str, int]:
         if data.numel() % 8 or data.storage_offset() % 8:
             data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
         words = data.view(torch.int64)
-        num_rows, num_left = divmod(len(words), NUM_SUMS)
-        sums = words[num_left:].view(num_rows, NUM_SUMS).sum(0)
-        sums[:num_left] += words[:num_left]
-        by_device.setdefault(data.device, {})[name] = sums
+        if len(words) > sum(widths):  # else the words are their own sums
+            words = torch.cat([_column_sums(words, its) for its in widths])
+        by_device.setdefault(data.device, {})[name] = words
     found: dict[str, int] = {}
     for by_name in by_device.values():  # wait for each device only once
-        for name, row in zip(by_name, torch.stack(list(by_name.values())).tolist(), strict=True):
-            found[name] = digest_of(array("q", row).tobytes())
+        sums = io.BytesIO(torch.cat(list(by_name.values())).cpu().numpy().tobytes())
+        found |= {name: digest_of(sums.read(its.nbytes)) for name, its in by_name.items()}
     return found
+
+
+def _column_sums(words: Tensor, width: int) -> Tensor:
+    num_rows, num_left = divmod(len(words), width)
+    sums = words[num_left:].view(num_rows, width).sum(0)
+    sums[:num_left].add_(words[:num_left])
+    return sums
 
 
 def checksum(tensor: Tensor) -> int:

@@ -115,7 +115,8 @@ def _axes_of(name: str, tensor: Any) -> tuple[MeshAxis, ...]:
             continue
         if (factor := split_factor_of(placement)) is None:
             raise ConfigError(
-                f"{name} is placed as {placement}: only Shard and Replicate can be kept"
+                f"{name} is placed as {placement}: only Shard and Replicate can be kept, so call "
+                "its redistribute() first"
             )
         axes.append(MeshAxis(placement.dim % tensor.ndim, size, position, factor))
     return tuple(axes)

@@ -133,12 +133,12 @@ def parameters_in(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
 def _bare_paths(top: nn.Module, path: str) -> dict[str, str]:
     """Return the path of `submodules` for each path of `named_modules()`."""
     found: dict[str, tuple[str, nn.Module]] = {}
-    paths = {}
+    paths: dict[str, str] = {}
     for raw, module in top.named_modules(remove_duplicate=False):
         parent, _, name = raw.rpartition(".")
         inner = unwrapped(module)
         above, its_inner = found.get(parent, (path, inner))
-        bare = above if inner is its_inner else f"{above}.{name}".removeprefix(".")
+        bare = above if inner is its_inner else f"{paths[parent]}.{name}".removeprefix(".")
         found[raw] = bare, inner
         paths[raw] = bare if inner is module else f"{bare}.<{type(module).__name__}>"
     return paths

@@ -215,15 +215,15 @@ def _on_disk(directory: Path) -> Iterator[tuple[int, Path]]:
                 yield step, path
 
 
-def _check(path: Path, size: int, checksum: int) -> None:
-    """Make a downloaded file durable. Raise ValueError if it is damaged."""
+def _check(path: Path | str, name: str, size: int, checksum: int) -> None:
+    """Make a local file durable. Raise ValueError if it is damaged."""
     found = 0
     with open(path, "rb") as file:
         while block := file.read(1 << 20):
             found = zlib.crc32(block, found)
         os.fsync(file.fileno())
         if (file.tell(), found) != (size, checksum):
-            raise ValueError(f"{path.name} is damaged")
+            raise ValueError(f"{name} is damaged")
 
 
 class Storage:
@@ -290,6 +290,8 @@ class Storage:
         sizes = {f"{copy}/{name}": size for name, (size, _) in files.items()}
         reused = self._reuse({name: its for name, its in files.items() if FROZEN in name}, copy)
         new = {name: path for name, path in zip(files, paths, strict=True) if name not in reused}
+        for name in (its for its in new if FROZEN in its):  # all later uploads will depend on it
+            _check(new[name], name, *files[name])
         self.fs.put(list(new.values()), [f"{copy}/{name}" for name in new])
         found = self.fs.find(copy, detail=True)
         if {path: details["size"] for path, details in found.items()} != sizes:
@@ -311,7 +313,7 @@ class Storage:
     def _copy_inside(self, source: str, target: str, size: int, checksum: int) -> None:
         """Copy a file within the storage. Raise ValueError if it is known to be damaged."""
         if "file" in self.fs.protocol:
-            _check(Path(source), size, checksum)
+            _check(source, source, size, checksum)
             Path(target).parent.mkdir(exist_ok=True)
             os.link(source, target)
         elif self.fs.size(source) == size:
@@ -366,7 +368,7 @@ class Storage:
         try:
             self.fs.get([f"{copy}/{name}" for name in files], [str(pending / n) for n in files])
             for name, (size, checksum) in files.items():
-                _check(pending / name, size, checksum)
+                _check(pending / name, name, size, checksum)
             (pending / INDEX).write_bytes(index)
             if any(path == target for _, path in _on_disk(target.parent)):
                 return  # another node has downloaded it, and a rank may already read it

@@ -8,7 +8,7 @@ ranks is kept for each rank; see rank_state.py.
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
 from functools import partial
 from operator import is_
@@ -24,7 +24,7 @@ from resilient.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.state.fingerprint import checksum
 from resilient.state.keeping.context import RankContext
-from resilient.state.manifest import Manifest, Metadata, Placement
+from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
@@ -71,6 +71,7 @@ class LiveState:
         self._scalers_seen: list[Any] = []
         self._states: Tensors = {}  # of all optimizers
         self._state_sources: list[Tensors] = []  # of each optimizer
+        self._entries: Mapping[str, Entry] = {}
 
     def adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
         """Begin to keep the objects, which now have the state of the resume point."""
@@ -325,7 +326,7 @@ class LiveState:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
-        state = CommittedState(StateSnapshot(step, metadata, *tensors, registry.all_entries()))
+        state = CommittedState(StateSnapshot(step, metadata, *tensors, self._entries))
         if self._is_watched(step):
             state.take_checksums(PARAMETERS)
         if self._context.checkpoint_directory is not None:
@@ -333,13 +334,13 @@ class LiveState:
         return state
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
-        """Return the state that the optimizers have read last."""
+        """Return the state that the optimizers have read last, and update the entries."""
         # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
         # of the last call, because other callers may have used `read` in between.
         sources = [entry.states for entry in registry.optimizers]
         if not self._state_sources or not all(map(is_, sources, self._state_sources)):
             self._states = {key: t for source in sources for key, t in source.items()}
-            self._state_sources = sources
+            self._state_sources, self._entries = sources, registry.all_entries()
         return self._states
 
     def _is_watched(self, step: int) -> bool:

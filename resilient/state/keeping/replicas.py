@@ -105,6 +105,8 @@ class Replicas:
                     "between the ranks: protect a Protectable on all ranks, and keep the values of "
                     "one rank in a resilient.State"
                 )
+        if registry is not None and declared and self._live.placement.has_mesh:
+            shard_checks.check_declared(registry, self._context.peers())
 
     def _keep_apart(self, key: str) -> None:
         """Give each rank a shard, because a large value differs between the ranks. Collective."""

@@ -216,18 +216,29 @@ def _merged_state(optimizer: str, reports: _Reports) -> dict[str, Node]:
     return merged
 
 
+def _check_groups(optimizer: str, now: OptimizerMetadata, saved: OptimizerMetadata) -> None:
+    """Raise ConfigError if a parameter would get the hyperparameters of another group."""
+    if len(saved.groups) != len(now.groups):
+        raise ConfigError(
+            f"{optimizer} has {len(now.groups)} parameter groups, but its saved state has "
+            f"{len(saved.groups)}: create the same groups on every rank. If a pipeline stage has "
+            "no parameters for a group, leave the group empty"
+        )
+    known = set(saved.parameters)
+    for old, new in zip(saved.groups, now.groups, strict=True):
+        if moved := known.intersection(new.parameters).difference(old.parameters):
+            raise ConfigError(
+                f"{min(moved)} is in another parameter group of {optimizer} than in its saved "
+                "state: create the same groups, in the same order"
+            )
+
+
 def _make_state(optimizer: OptimizerEntry, saved: OptimizerMetadata, old: Layouts) -> None:
     """Give an optimizer its hyperparameters, and the state of the parameters that it has now.
 
     The tensors are hollow, so only `reshard` may use them.
     """
-    num_groups = len(optimizer.optimizer.param_groups)
-    if len(saved.groups) != num_groups:
-        raise ConfigError(
-            f"{optimizer.name} has {num_groups} parameter groups, but its saved state has "
-            f"{len(saved.groups)}: create the same groups on every rank. If a pipeline stage has "
-            "no parameters for a group, leave the group empty"
-        )
+    _check_groups(optimizer.name, optimizer.read(), saved)
     old_names = {name: old.aliases.get(name, name) for name in optimizer.names}
     made: Tensors = {}
 

@@ -18,11 +18,12 @@ from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.boxes import show, size_of
 from resilient.state.encoding import decode, encode, pack
 from resilient.state.fingerprint import checksums_of, sample_of
-from resilient.state.gather import gather_distinct, group_of
-from resilient.state.manifest import Mesh
+from resilient.state.gather import gather_distinct, gather_grouped, group_of
+from resilient.state.manifest import Mesh, entry_of
 from resilient.state.moving.sharding import Layouts
 from resilient.state.objects.optimizers import is_counter
 from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import object_of
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor
 
@@ -67,6 +68,24 @@ def check_others(others: Mapping[str, Tensor]) -> None:
                 "be resharded, so keep it in a module, and pass this module itself to "
                 "job.protect(). Or return it from tensors() of a resilient.Protectable"
             )
+
+
+def check_declared(registry: ProtectedObjects, group: Any) -> None:
+    """Raise ConfigError if an undivided tensor of a `Protectable` differs between the ranks of a
+    mesh, because no restore could then succeed. Collective."""
+    own = {
+        key: its
+        for key, its in registry.parameters.items()
+        if object_of(key) in registry.declared and not registry.entries[key].axes
+    }
+    first: dict[str, int] = {}
+    for data in gather_grouped([(encode(checksums_of(own)), 0)], int, group):
+        for key, checksum in decode(data).items():
+            if first.setdefault(key, checksum) != checksum:
+                raise ConfigError(
+                    f"{key} differs between the ranks, but nothing says how it is divided: make it "
+                    "a sharded DTensor, or keep it equal on all ranks"
+                )
 
 
 Groups: TypeAlias = dict[str, list[dict[str, str]]]
@@ -152,11 +171,14 @@ def check_states(registry: ProtectedObjects) -> None:
             values = {key: its for key, its in state.items() if not isinstance(its, Tensor)}
             pack(values if name else {}, f"{entry.name}.state.{name}", _refuse_inner)
         for key, tensor in entry.states.items():
-            if is_dtensor(tensor) and tensor.ndim and not entry.entries[key].is_like_parameter:
+            if not is_dtensor(tensor) or entry.entries[key].is_like_parameter:
+                continue
+            if tensor.ndim:
                 raise ConfigError(
                     f"{key} is a DTensor with another shape or placement than its parameter, which "
                     "cannot be resharded: use another optimizer, or DistributedDataParallel"
                 )
+            entry_of(key, tensor, "states")  # this refuses a number that is a partial sum
 
 
 def _refuse_inner(path: str, tensor: Tensor) -> str:

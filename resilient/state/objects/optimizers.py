@@ -138,7 +138,7 @@ class OptimizerEntry:
                 while key in tensors:
                     key += "'"  # {"a": {"b": x}, "a.b": y}
                 keys[id(tensor)], tensors[key] = key, tensor
-                is_new = self.states.get(key) is not tensor
+                is_new = not _is_alike(self.states.get(key), tensor)
                 entries[key] = (
                     self._describe(key, tensor, parameter) if is_new else self.entries[key]
                 )
@@ -245,8 +245,10 @@ class OptimizerEntry:
         """Return an uninitialised state tensor that fits the current sharding of its parameter."""
         if not entry.is_like_parameter:
             return self.place(key, entry)
-        param = self.params[self._indexes[entry.parameter]]
-        return torch.empty_like(param, dtype=dtype_of(entry.dtype)).detach()
+        return torch.empty_like(self._param_of(entry), dtype=dtype_of(entry.dtype)).detach()
+
+    def _param_of(self, entry: Entry) -> Tensor:
+        return self.params[self._indexes[entry.parameter]]
 
     def _steps_on_device(self, index: int) -> bool:
         """Return whether the optimizer keeps the `step` counter of this parameter on its device."""
@@ -286,7 +288,7 @@ class OptimizerEntry:
                 return tensor
             entry = snapshot.entries[key]
             local = self.place(key, entry, tensor)
-            if not entry.is_like_parameter or not is_dtensor(self.params[self._indexes[parameter]]):
+            if not entry.is_like_parameter or not is_dtensor(self._param_of(entry)):
                 return local
             sharded = self.new_tensor(key, entry)
             local_tensor(sharded).set_(local)
@@ -314,6 +316,18 @@ class OptimizerEntry:
 def is_counter(key: str, shape: Sequence[int]) -> bool:
     """Return whether a tensor of the optimizer state is the number of steps."""
     return not shape and key.endswith(".step")
+
+
+def _is_alike(old: Any, new: Any) -> bool:
+    """Return whether a tensor can keep the entry of the one that it has replaced. This must be
+    quick, because some optimizers replace all of their tensors in each step."""
+    if old is new or type(old) is not type(new):
+        return old is new
+    if is_dtensor(new) and (
+        old.device_mesh is not new.device_mesh or old.placements != new.placements
+    ):
+        return False
+    return (old.shape, old.dtype, old.device) == (new.shape, new.dtype, new.device)
 
 
 def _placement_of(tensor: Any) -> tuple[Any, ...]:

@@ -8,11 +8,11 @@ objects may differ between the ranks, so `RankState` reads them.
 
 from __future__ import annotations
 
-from collections import ChainMap
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import reduce
 from itertools import chain, compress, repeat
-from operator import is_not, methodcaller
+from operator import is_not, methodcaller, or_
 from typing import Any, NamedTuple
 
 import torch
@@ -372,7 +372,7 @@ class ProtectedObjects:
 
     def all_entries(self) -> Mapping[str, Entry]:
         """Return `entries`, and those of the optimizer state that was read last."""
-        return ChainMap(self.entries, *(its.entries for its in self.optimizers))
+        return reduce(or_, (its.entries for its in self.optimizers), self.entries)
 
     def read_objects(self) -> tuple[dict[str, Node], Tensors]:
         """Read the state of everything except modules and plain optimizers.

@@ -120,7 +120,8 @@ def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
     """Return the verified manifest of a shard. Raises the same as `check_files`."""
     with reading(name := manifest_name(shard)):
         manifest = decode_manifest(read_checked(path, index, name))
-    if (manifest.step, manifest.placement.shard) != (index.step, shard):
+    place = manifest.placement
+    if (manifest.step, place.shard, place.num_shards) != (index.step, shard, index.num_shards):
         raise CheckpointCorrupt(f"{name} describes another step or another shard")
     for file, boxes in boxes_by_file(manifest).items():  # else a small file could fill the memory
         if file not in index.files or sum(its.num_bytes for its in boxes) > index.files[file][0]:

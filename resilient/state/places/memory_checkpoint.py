@@ -567,7 +567,7 @@ class MemoryCheckpoints:
         )
         mapped, frozen = self._slots[slot], image.frozen
         first = self._memory.keep_frozen(slot, frozen)
-        pieces = [(start, its) for start, its in image.pieces if start >= first]
+        pieces = [its for its in image.pieces if its[0] >= first]
         # The copy outlives this call, and must not keep the tensors alive.
         texts = [(start, its) for start, its in pieces if isinstance(its, bytes)]
 
@@ -689,7 +689,7 @@ class _MappedSlot:
 
         The places are cached, because creating them delays the training.
         """
-        tensors = [(start, its) for start, its in pieces if isinstance(its, Tensor)]
+        tensors = [(start, its) for start, its in pieces if not isinstance(its, bytes)]
         if (forms := [(start, its.dtype, its.shape) for start, its in tensors]) != self._forms:
             self._forms, self._views = forms, [view_of(self.data, *its) for its in forms]
         return [(view, its) for view, (_, its) in zip(self._views, tensors, strict=True)]

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import mmap
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from itertools import product
 from math import gcd, prod
 from typing import Any, BinaryIO, NamedTuple, TypeAlias
@@ -36,7 +37,7 @@ from resilient.protocol.node_memory import FrozenPrefix
 from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.manifest import Entry, Manifest, Metadata, Scope
+from resilient.state.manifest import Entry, Manifest, Metadata, Placement, Scope
 from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import manifest_name, metadata_name, tensors_name
 from resilient.state.snapshot import StateSnapshot, Tensors, narrow
@@ -57,7 +58,7 @@ _LENGTH_BYTES = 8
 _ALIGNMENT = 64
 _CHUNK_BYTES = 4 << 20
 _DESCRIPTION_BYTES = 1000  # of one tensor, in all files together
-_MAX_AXIS = 1 << 20
+_MAX_RANKS, _MAX_SPLIT_FACTOR = 1 << 20, 1 << 12  # these limit the work for a hostile manifest
 
 
 class StoredBox(NamedTuple):
@@ -70,7 +71,7 @@ class StoredBox(NamedTuple):
 
     def of(self, local: Tensor) -> Tensor:
         """Return a view of this box in its local tensor."""
-        if self.num_bytes == local.nbytes:
+        if not self.entry.axes or self.num_bytes == local.nbytes:
             return local
         return narrow(local, within(self.entry.spans, self.box))
 
@@ -96,17 +97,27 @@ def files_of(part: Part) -> dict[str, list[Piece]]:
     """Return the content of each file of a part. No tensor is copied."""
     manifest, shard = part.manifest, part.manifest.placement.shard
     files: dict[str, list[Piece]] = {}
-    for name, boxes in boxes_by_file(manifest).items():
-        tensors = (its.of(part.tensors[its.name].detach()) for its in boxes)
-        files[name] = [_header_of(boxes, manifest), *tensors]
+    key = shard, manifest.placement.is_leading, manifest.frozen_id, tuple(manifest.entries.items())
+    for name, header, boxes in _lay_out(*key):
+        files[name] = [header, *(its.of(part.tensors[its.name].detach()) for its in boxes)]
     files[manifest_name(shard)] = [msgspec.json.encode(manifest)]
     files[metadata_name(shard)] = wrap(encode(part.metadata))
     return files
 
 
-def _header_of(boxes: Sequence[StoredBox], manifest: Manifest) -> bytes:
+@lru_cache(maxsize=1)  # the training waits for this, and the next checkpoint has the same layout
+def _lay_out(
+    shard: int, is_leading: bool, frozen_id: int, entries: tuple[tuple[str, Entry], ...]
+) -> list[tuple[str, bytes, list[StoredBox]]]:
+    """Return the name, the header and the boxes of each file with tensors."""
+    placement = Placement(shard=shard, is_leading=is_leading)
+    files = boxes_by_file(Manifest(0, placement, dict(entries), frozen_id=frozen_id))
+    return [(name, _header_of(boxes, placement), boxes) for name, boxes in files.items()]
+
+
+def _header_of(boxes: Sequence[StoredBox], placement: Placement) -> bytes:
     header: dict[str, Any] = {}
-    offsets, end, placement = {}, 0, manifest.placement
+    offsets, end = {}, 0
     for name, entry, box, num_bytes in boxes:
         dtype = _DTYPES.get(entry.dtype)
         is_public = dtype and (entry.scope is Scope.SHARED or placement.is_leading)
@@ -170,7 +181,8 @@ def decode_manifest(data: bytes) -> Manifest:
         is_possible = max(sizes) * dtype_of(entry.dtype).itemsize < 2**63
         for dim, size, position, factor in entry.axes:
             is_possible &= 0 <= dim < len(entry.shape) and min(size, position + 1, factor) > 0
-        is_possible &= prod(its.size * its.split_factor for its in entry.axes) <= _MAX_AXIS
+        is_possible &= prod(its.size for its in entry.axes) <= _MAX_RANKS
+        is_possible &= prod(its.split_factor for its in entry.axes) <= _MAX_SPLIT_FACTOR
         if not is_possible or not entry.is_consistent():
             raise CheckpointCorrupt(f"its manifest gives {name} an impossible shape")
     return manifest

@@ -624,3 +624,48 @@ def test_a_weight_that_stages_share_has_a_name_in_each(tmp_path: Path) -> None:
 )
 def test_what_makes_groups_different(other: list[dict[str, str]], told: str) -> None:
     assert difference_of({"opt": [{"lr": "0.1"}]}, {"opt": other}) == told
+
+
+def with_exchanged_groups(rank: int) -> str:
+    def enter(model: nn.Sequential, order: tuple[int, int], *where: Any) -> None:
+        groups = [{"params": model[i].parameters(), "lr": 0.1 + i} for i in order]
+        entries.enter(*where, model=model, sgd=torch.optim.SGD(groups))
+
+    entries = Entries(rank)
+    enter(net(), (0, 2), None)
+    return refusal(partial(enter, sharded_net(), (2, 0), (1, 2, 1), entries.leave()))
+
+
+def test_no_parameter_gets_the_rate_of_another_group_on_a_new_mesh(tmp_path: Path) -> None:
+    for line in run_ranks(tmp_path, 2, with_exchanged_groups):
+        assert "model.2.bias is in another parameter group of sgd" in line
+
+
+def with_partial_sum(rank: int) -> str:
+    entries, model = Entries(rank), sharded_net()
+    optimizer = torch.optim.SGD(model.parameters())
+    entries.enter((1, 2, 1), model=model, sgd=optimizer)
+    optimizer.state[model[0].bias]["norm"] = model[0].bias.detach().square().sum()
+    return refusal(partial(entries.state.commit, 1))
+
+
+def test_a_partial_sum_in_the_optimizer_state_is_refused(tmp_path: Path) -> None:
+    """A restore would give each rank its own term as if it were the sum."""
+    for line in run_ranks(tmp_path, 2, with_partial_sum):
+        assert "sgd.state.model.0.bias.norm is placed as" in line
+
+
+def with_listed_moments(rank: int) -> bool:
+    entries, point = Entries(rank), BEGINNING
+    for _ in range(2):
+        optimizer = torch.optim.SGD((model := net()).parameters())
+        state = optimizer.state
+        if not entries.enter(None, point, model=model, sgd=optimizer):
+            state["all"] = [state[model[0].bias].setdefault("moment", torch.ones(5))]
+            entries.state.commit(1)
+        point = entries.leave()
+    return state["all"][0] is state[model[0].bias]["moment"]
+
+
+def test_state_without_a_parameter_may_refer_to_that_of_one(tmp_path: Path) -> None:
+    assert all(run_ranks(tmp_path, 2, with_listed_moments))

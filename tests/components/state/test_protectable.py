@@ -78,14 +78,17 @@ def test_declared_tensors_are_resharded_and_exported(tmp_path) -> None:
 
 def with_other_values(rank: int) -> list[str]:
     entries, objects = Entries(rank), objects_of(net())
-    entries.enter(None, **objects)
+    entries.enter((1, 2, 1), **objects)
     equal = refusal(entries.state.replicas.compare_ranks)
+    objects["mean"].weights["0.bias"] += rank
+    of_tensor = refusal(entries.state.replicas.compare_ranks)
     objects["mean"].num_updates = rank
-    return [equal, refusal(entries.state.replicas.compare_ranks)]
+    return [equal, of_tensor, refusal(entries.state.replicas.compare_ranks)]
 
 
 def test_values_that_differ_between_the_ranks_are_refused(tmp_path) -> None:
-    for equal, different in run_ranks(tmp_path, 2, with_other_values):
+    for equal, of_tensor, different in run_ranks(tmp_path, 2, with_other_values):
+        assert "mean.0.bias differs between the ranks" in of_tensor
         assert not equal and "mean.state_dict() differs between the ranks" in different
 
 

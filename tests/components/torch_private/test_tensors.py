@@ -64,6 +64,7 @@ def test_paths_do_not_depend_on_wrappers() -> None:
     layers = torch.compile(checkpoint_wrapper(plain[0]), backend="eager"), plain[1]
     wrapped = checkpoint_wrapper(nn.Sequential(*layers))
     assert dict(tensors.parameters_in(wrapped)).keys() == plain.state_dict().keys()
+    setattr(wrapped, "1", nn.Linear(1, 1))  # a child of the wrapper needs another path
     found = tensors.submodules(wrapped, "net")
     assert found["net.0"] is plain[0] and found["net.0.0"] is plain[0][0]
     assert list(found.values()) == list(wrapped.modules())

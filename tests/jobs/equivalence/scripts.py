@@ -6,6 +6,7 @@ import contextlib
 import copy
 import functools
 import random
+import sys
 from types import SimpleNamespace
 
 import torch
@@ -27,7 +28,6 @@ from torch.utils.data import (
     default_collate,
 )
 
-from resilient import Protectable
 from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
 from tests.jobs.equivalence.recording import note_samples
 from tests.jobs.equivalence.table import row
@@ -506,7 +506,9 @@ def average_with_aliases(job):
     return {"model": model, "average": torch.cat(means)}
 
 
-class DeclaredAverage(Protectable):
+class DeclaredAverage(getattr(sys.modules.get("resilient"), "Protectable", object)):
+    """The original runs without the package."""
+
     def __init__(self, model):
         self.weights = {name: its.detach().clone() for name, its in model.named_parameters()}
         self.count = 1

@@ -92,6 +92,17 @@ def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
     assert copies == [1, 1, 0, 0] + [1, 1, 0, 0] + [1, 1, 1]  # noqa: RUF005  one list for each phase
 
 
+@pytest.mark.parametrize("num_words", [251, 509, 509 * 521, 521 * 523])
+def test_an_exchange_of_two_values_is_a_change(memory, num_words):
+    job = Tuning(memory)
+    for _ in range(3):
+        job.train()
+    flat, places = job.base.weight.data.view(-1), [5000, 5000 + 2 * num_words]
+    flat[places] = flat[places[::-1]]
+    job.train()
+    job.assert_current(newest_in(memory))
+
+
 def test_a_slot_forgets_them_before_they_are_overwritten_or_freed(memory):
     job = Tuning(memory)
     for _ in range(3):

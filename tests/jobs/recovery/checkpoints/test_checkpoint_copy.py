@@ -159,13 +159,18 @@ def test_frozen_parameters_are_uploaded_once(url: str, tmp_path: Path, monkeypat
         put(paths, targets)
 
     monkeypatch.setattr(storage.fs, "put", counted)
-    for step in range(1, 6):
+    num_written(job, tmp_path / "disk")
+    with next(tmp_path.glob("disk/*/*-frozen-*")).open("r+b") as file:
+        file.write(b"damage")
+    with pytest.raises(ValueError, match=r"-frozen-.* is damaged"):
+        storage.upload(tmp_path / "disk")
+    for step in range(2, 7):
         num_written(job, tmp_path / "disk")
         storage.upload(tmp_path / "disk")
         ((_, copy),) = storage.copies()
         storage.download(tmp_path / str(step))
         job.assert_current(checkpoint_reader.load(tmp_path / str(step), step))
-        if step == 3:
+        if step == 4:
             storage.fs.pipe_file(*storage.fs.glob(f"{copy}/*-frozen-*"), b"damaged")
     assert copies == [1, 0, 0, 1, 0]
 
