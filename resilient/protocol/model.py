@@ -622,7 +622,7 @@ class StateCopy(Struct, frozen=True):
             replicas.
         sharding_id: identifies the sharding metadata (state/moving/sharding.py) that says which
             elements each shard has. Only shards with the same metadata make a complete state. 0:
-            the job has no mesh, and the copy has the whole state.
+            the job has no mesh, and the copy has the whole state. Other values are only compared.
     """
 
     step: int

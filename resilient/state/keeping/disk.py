@@ -20,6 +20,7 @@ from resilient.state.keeping.sources import Sources
 from resilient.state.parts import Part
 from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest, steps_in
+from resilient.state.places.checkpoint_reader import is_superseded
 from resilient.state.small.rank_state import record_of
 
 WRITE_TIMEOUT_S = 1200.0
@@ -148,15 +149,15 @@ class DiskSaver:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
         """
-        disk, step = checkpoint_writer, order.step
+        step = order.step
         self._context.checkpoint_directory = request.directory
         self._context.wait_for_writer()
-        if disk.is_superseded(request.directory, *order.copies[0].version):
+        if is_superseded(request.directory, *order.copies[0].version):
             return
         for number, (its, part) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
-            disk.write(its, part, self._published, is_stale, is_last=True)
+            checkpoint_writer.write(its, part, self._published, is_stale, is_last=True)
 
     def _last_shards(
         self, order: Persist, request: DiskRequest

@@ -155,9 +155,8 @@ class Resumption:
         context = self._context
         if context.resume_point.kind is not ResumeKind.DISK:
             return None
-        return checkpoint_reader.load_manifest(
-            context.directory(), context.resume_point.step
-        ).placement
+        manifest = checkpoint_reader.load_manifest(context.directory(), context.resume_point.step)
+        return manifest.placement
 
     def _read(self, shards: Set[int], registry: ProtectedObjects) -> StateSource:
         """Read these shards of the resume point from disk."""

@@ -162,9 +162,8 @@ class OptimizerEntry:
         if not parameter:
             return entry_of(key, local_tensor(tensor), "states")
         param = self.params[self._indexes[parameter]]
-        is_like = not is_counter(key, tensor.shape) and _placement_of(tensor) == _placement_of(
-            param
-        )
+        is_like = _placement_of(tensor) == _placement_of(param)
+        is_like &= not is_counter(key, tensor.shape)
         scope = Scope.OWN if is_dtensor(param) and not is_like else Scope.SHARED
         entry = entry_of(key, tensor if is_like else local_tensor(tensor), "states", scope)
         return structs.replace(entry, parameter=parameter, is_like_parameter=is_like)

@@ -436,10 +436,8 @@ class ProtectedObjects:
         names = {id(tensor): name for name, tensor in tensors.items()}
         found = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
         for name, value in self.declared.items():
-            own = value.tensors().items()
-            found |= (
-                {name: {f"{k}": names.get(id(t), f"{name}.{k}") for k, t in own}} if own else {}
-            )
+            for key, tensor in value.tensors().items():
+                found.setdefault(name, {})[str(key)] = names.get(id(tensor), f"{name}.{key}")
         return found | {
             name: dict(_state_dict_names("", value, names))
             for name, value in self.objects.items()
@@ -501,7 +499,7 @@ class ProtectedObjects:
 
     def has_own_name(self, key: str) -> bool:
         """Return whether a parameter has a name in its object, and not only a position."""
-        return isinstance(self.objects[object_of(key)], (nn.Module, Protectable))
+        return isinstance(self.objects.get(object_of(key)), (nn.Module, Protectable))
 
     def _of_all(self, keys: Iterable[str]) -> set[str]:
         """Return the keys that belong to objects of all ranks."""
@@ -525,9 +523,8 @@ class ProtectedObjects:
                 f"the state to be restored holds {', '.join(sorted(names)) or 'nothing'}: protect "
                 "the same objects at each entry"
             )
-        if changed := self._of_all(
-            metadata.optimizers.keys() ^ {its.name for its in self.optimizers}
-        ):
+        optimizers = {its.name for its in self.optimizers}
+        if changed := self._of_all(metadata.optimizers.keys() ^ optimizers):
             raise ConfigError(
                 f"{min(changed)} is another kind of object than in the state to be restored: "
                 "protect the same objects at each entry"
@@ -653,9 +650,8 @@ class ProtectedObjects:
         owner = self.objects.get(name)
         *parents, attribute = path.split(".")
         for parent in parents:
-            owner = (
-                getattr(unwrapped(owner), parent, None) if isinstance(owner, nn.Module) else None
-            )
+            if isinstance(owner, nn.Module):
+                owner = getattr(unwrapped(owner), parent, None)
         if not isinstance(owner, nn.Module):
             return None
         if attribute in module_buffers(owner := unwrapped(owner)):

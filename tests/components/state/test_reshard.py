@@ -517,10 +517,12 @@ def in_a_group(rank: int) -> None:
     members = [3, 1, 2]
     group = dist.new_group(members, sort_ranks=False)
     mesh = DeviceMesh("cpu", members)
+    full = {"w": torch.arange(50.0).reshape(10, 5)}
+    old, of_all = sharded(full, mesh), {"w": torch.zeros(10, 5)}
+    move(layouts_of(old), {rank: dict(old)}, of_all)  # rank 0 has a DTensor without any box
+    assert torch.equal(of_all["w"], full["w"])
     if rank not in members:
         return
-    full = {"w": torch.arange(50.0).reshape(10, 5)}
-    old = sharded(full, mesh)
     new = {"w": torch.zeros(10, 5)}
     move(
         layouts_of(old, group),
