@@ -194,7 +194,7 @@ def test_a_buffer_from_after_protect_returns_from_the_host_to_its_device() -> No
         model.register_buffer(f"on_{device}", torch.ones(2, device=device))
     old.commit(1)
     (part,) = old.sources.parts()
-    part.buffers = {name: its.cpu() for name, its in part.buffers.items()}
+    part.tensors.update({name: its.cpu() for name, its in part.tensors.items()})
     new, model = Protected(), torch.nn.Identity()
     new.sources.borrowed = [part]
     new.protect({"model": model}, resume_point=ResumePoint.in_memory(1, (0,)), **alone)
