@@ -37,7 +37,7 @@ FORMAT_VERSION = 5
 STEP_DIR = re.compile(r"step-(\d{8,})")
 UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30
-"""The largest file that is read in one piece, although its size is not known beforehand."""
+"""The largest index, manifest or record. Each of them is read in one piece."""
 
 _STEP_OR_PENDING_DIR = re.compile(r"(\.pending-)?step-(\d{8,})(?(1)[-+].*)")
 _DAMAGE = (
@@ -234,8 +234,14 @@ def compare(index: FileIndex, name: str, size: int, checksum: int | None = None)
         raise CheckpointCorrupt(f"{name} {'is cut short' if size < wanted[0] else 'is damaged'}")
 
 
-def read_checked(path: Path, index: FileIndex, name: str) -> bytes:
-    """Return the content of a file of a checkpoint. Raises the same as `check_files`."""
+def read_checked(path: Path, index: FileIndex, name: str, *, may_be_large: bool = False) -> bytes:
+    """Return the content of a file of a checkpoint. Raises the same as `check_files`.
+
+    Args:
+        may_be_large: MAX_WHOLE_BYTES does not apply, because the file has arrays of the script.
+    """
+    if index.files[name][0] > MAX_WHOLE_BYTES and not may_be_large:
+        raise CheckpointCorrupt(f"{name} is too large")
     with reading(name), open_regular(path / name) as file:
         compare(index, name, os.fstat(file.fileno()).st_size)
         data = file.read()

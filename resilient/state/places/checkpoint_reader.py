@@ -132,7 +132,8 @@ def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
 def read_metadata(path: Path, index: FileIndex, shard: int) -> Metadata:
     """Return the verified metadata of a shard. Raises the same as `check_files`."""
     with reading(name := metadata_name(shard)):
-        metadata: Metadata = decode(unwrap(read_checked(path, index, name)), Metadata)
+        data = read_checked(path, index, name, may_be_large=True)
+        metadata: Metadata = decode(unwrap(data), Metadata)
     return metadata
 
 

@@ -306,6 +306,17 @@ def test_a_manifest_that_points_elsewhere_is_refused(tmp_path, change):
         checkpoint_reader.load(tmp_path, 20)
 
 
+@pytest.mark.parametrize("name", [MANIFEST, record_name(1)])
+def test_a_huge_file_is_not_read_even_if_the_index_has_its_size(tmp_path, name):
+    path = save(tmp_path, 20, 2)
+    _grow(path / name)
+    index = json.loads((path / "index.json").read_text())
+    index["files"][name][0] = (path / name).stat().st_size
+    (path / "index.json").write_text(json.dumps(index))
+    with pytest.raises(CheckpointCorrupt, match="too large"):
+        read_as_a_job(tmp_path, 20)
+
+
 def test_a_small_file_cannot_fill_the_memory(tmp_path):
     save(tmp_path, 10)
     path = save(tmp_path, 20)
