@@ -4,13 +4,15 @@ A seed decides the *rounds*. Each round is one fault at one kind of moment, and 
 fault shortly after it. Gates make sure that each fault finds its moment and its target, so the
 machine only decides which instruction the signal hits. After each round, the job must train again.
 
-The test reads only what the script writes, the checkpoints, exit codes and /proc.
+The test reads only what the script writes, the checkpoints, exit codes and /proc. It also reads the
+line with which the job excludes a node.
 """
 
 from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -181,6 +183,7 @@ class SignalledJob:
         self._other_codes: set[int] = set()  # with which any agent may end now
         self._hanging: list[int] = []  # the processes that the job has to kill
         self._repairs: list[tuple[float, Callable[[], object]]] = []  # with their times
+        self._exclusions: set[str] = set()  # those after which a node has been replaced
         self._is_done = False
 
     def run(self, rounds: list[Round]) -> None:
@@ -220,12 +223,13 @@ class SignalledJob:
             # An agent may be started again just before the end, and has to learn of it.
             nodes += ["--rdzv-id=signals", "--rdzv-conf=grow_delay=0,remember=600"]
             nodes += [f"--rdzv-endpoint={self.etcd.endpoint}"]
+        machine = f"machine{len(self.launcher.runs)}"  # an excluded one would stay excluded
         agent = self.launcher(
             *nodes, "--hang-timeout=5", "--preload=tests.jobs.recovery.stopping.checkpoint_gate",
             "--max-restarts=1",  # for a rank that dies before any rank calls the train function
             f"--checkpoint-dir={self.checkpoints}", f"--checkpoint-every={CHECKPOINT_EVERY}",
             SCRIPT, f"--out={self.out}", f"--steps={NUM_STEPS}", self.variant,
-            env={"CHECKPOINT_GATE": str(self.out)},
+            env={"CHECKPOINT_GATE": str(self.out), "RESILIENT_MACHINE": machine},
         )  # fmt: skip
         self._agents.append(agent)
 
@@ -258,6 +262,19 @@ class SignalledJob:
         if not self._is_done:
             self._start_agent()
 
+    def _replace_if_excluded(self, idle: Run) -> None:
+        """End the only agent without workers, if too many faults have hit one node by chance. The
+        next rounds need a standby node."""
+        said = "\n".join(agent.stderr for agent in self.launcher.runs)
+        if (
+            new := set(re.findall(r"is excluded: (it has had \d+ faults.*)", said))
+            - self._exclusions
+        ):
+            self._exclusions |= new
+            self._story.append(f"step {self.num_reached}: {idle.directory.name} is replaced: {new}")
+            self._codes[idle.pid] = {-signal.SIGKILL}
+            _send(idle.pid, signal.SIGKILL)
+
     # ------------------------------------------------------------ waiting
 
     def _wait_until(self, condition: Callable[[], T], what: str, *, trains: bool = True) -> T:
@@ -281,7 +298,10 @@ class SignalledJob:
             if self._repairs or self._codes or any(map(is_alive, self._hanging)):
                 return False
             # An agent starts workers only when it has joined the job.
-            return all({"rank", "spare"} & dict(_targets_of(its)).keys() for its in self._agents)
+            idle = [a for a in self._agents if {"rank", "spare"}.isdisjoint(dict(_targets_of(a)))]
+            if len(idle) == 1:
+                self._replace_if_excluded(*idle)
+            return not idle
 
         self._wait_until(is_whole, "the faults are over")
         self._train(STRIDE + 1)
