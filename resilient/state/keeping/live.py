@@ -311,7 +311,7 @@ class LiveState:
         registry = self.registry
         assert registry is not None
         (objects, others), fields = registry.read_objects(), of_rank.tensors
-        optimizers = {entry.name: entry.read() for entry in registry.optimizers}
+        optimizers = {entry.name: entry.state_dict() for entry in registry.optimizers}
         metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields)
         states = self._all_states(registry)
         compare = is_wary or is_apart or self.num_commits <= FIRST_STEPS
@@ -335,9 +335,9 @@ class LiveState:
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
         """Return the state that the optimizers have read last, and update the entries."""
-        # `read` replaces the dictionary `states` if it has changed. Compare with the dictionaries
-        # of the last call, because other callers may have used `read` in between.
-        sources = [entry.states for entry in registry.optimizers]
+        # An optimizer replaces its dictionary if it has changed. Compare with those of the last
+        # call, because other callers may have read the optimizer in between.
+        sources = [entry.tensors() for entry in registry.optimizers]
         if not self._state_sources or not all(map(is_, sources, self._state_sources)):
             self._states = {key: t for source in sources for key, t in source.items()}
             self._state_sources, self._entries = sources, registry.all_entries()

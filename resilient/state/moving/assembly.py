@@ -33,7 +33,7 @@ from resilient.state.manifest import (
 from resilient.state.moving.reshard import first_names, reshard
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import OptimizerEntry
+from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
@@ -233,12 +233,12 @@ def _check_groups(optimizer: str, now: OptimizerMetadata, saved: OptimizerMetada
             )
 
 
-def _make_state(optimizer: OptimizerEntry, saved: OptimizerMetadata, old: Layouts) -> None:
+def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: Layouts) -> None:
     """Give an optimizer its hyperparameters, and the state of the parameters that it has now.
 
     The tensors are hollow, so only `reshard` may use them.
     """
-    _check_groups(optimizer.name, optimizer.read(), saved)
+    _check_groups(optimizer.name, optimizer.state_dict(), saved)
     old_names = {name: old.aliases.get(name, name) for name in optimizer.names}
     made: Tensors = {}
 
@@ -251,5 +251,5 @@ def _make_state(optimizer: OptimizerEntry, saved: OptimizerMetadata, old: Layout
         return made[name]
 
     state = {name: saved.state[its] for name, its in old_names.items() if its in saved.state}
-    optimizer.write_groups(saved)
+    optimizer.load_state_dict(saved)
     optimizer.write_state(replace(saved, state=state), make)

@@ -170,7 +170,7 @@ def check_states(registry: ProtectedObjects) -> None:
                 )
             values = {key: its for key, its in state.items() if not isinstance(its, Tensor)}
             pack(values if name else {}, f"{entry.name}.state.{name}", _refuse_inner)
-        for key, tensor in entry.states.items():
+        for key, tensor in entry.tensors().items():
             if not is_dtensor(tensor) or entry.entries[key].is_like_parameter:
                 continue
             if tensor.ndim:

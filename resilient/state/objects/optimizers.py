@@ -1,8 +1,7 @@
-"""Reads the state of a torch optimizer at each commit, and writes it back after a fault.
+"""Gives a torch optimizer the interface `Protectable`.
 
-`read` does not copy the state tensors, but returns references to them. All other values rarely
-change between two commits. So `read` only checks whether they are still the same objects, which
-takes about a microsecond.
+The state tensors are not copied. All other values rarely change between two commits. So
+`state_dict` only checks whether they are still the same objects, which takes about a microsecond.
 
 When a rank that has survived a fault restores its state, the new optimizer uses the old state
 tensors. They are copied only if they do not fit.
@@ -25,7 +24,7 @@ from torch.optim import Optimizer
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, OptimizerMetadata, ParameterGroup, Scope, entry_of
-from resilient.state.objects.protectable import Replicated
+from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
@@ -39,16 +38,18 @@ _values_of = methodcaller("values")
 _IMMUTABLE = (type(None), bool, int, float, str, bytes)
 
 
-class OptimizerEntry:
-    """A protected optimizer.
+class ProtectedOptimizer(Protectable):
+    """A protected optimizer. Its `tensors` are its state tensors.
+
+    It creates them only in its first step, so a restore cannot write into them. `write_state`
+    gives them to the optimizer instead.
 
     Attributes:
         keeper: the optimizer that has the state; see `keeper_of`.
         params: the parameters of all groups.
         names: their names. Some optimizers depend on their order, so it must not change.
         first_groups: copies of the parameter groups at `job.protect`.
-        states: the state tensors by name, such as "optimizer.state.model.weight.exp_avg".
-        entries: of these tensors.
+        entries: of the state tensors.
     """
 
     def __init__(self, name: str, optimizer: Optimizer) -> None:
@@ -56,10 +57,10 @@ class OptimizerEntry:
         self.optimizer, self.keeper = optimizer, keeper_of(optimizer)
         self.names: list[str] = []
         self.first_groups = list(map(_copy_of, optimizer.param_groups))
-        self.states: Tensors = {}
+        self._tensors: Tensors = {}
         self.entries: dict[str, Entry] = {}
         self._indexes: dict[str, int] = {}  # in `params`, by name
-        # All values of the state at the last `read`. None: the next `read` must encode them again.
+        # All values of the state at the last `state_dict`. None: they must be encoded again.
         self._values: list[Any] | None = None
         self._state: dict[str, Node] = {}
         self._other_state: Node = {}
@@ -109,13 +110,13 @@ class OptimizerEntry:
         for group, first in zip(groups, self.first_groups, strict=True):
             group["params"][:] = first["params"]
 
-    def read(self) -> OptimizerMetadata:
-        """Return the encoded hyperparameters and state. Tensors are replaced by their names in
-        `states`.
+    def tensors(self) -> Tensors:
+        """Return the tensors to which the last `state_dict` refers, by names such as
+        "optimizer.state.model.weight.exp_avg". It is the same dict until a tensor is replaced."""
+        return self._tensors
 
-        If a tensor was replaced since the last call, `states` becomes a new object. Otherwise, it
-        stays the same object.
-        """
+    def state_dict(self) -> OptimizerMetadata:
+        """Return the encoded hyperparameters and state, with names in place of the tensors."""
         groups = self._read_groups()
         states = self.keeper.state.values()
         simple = _ONLY_DICTS.issuperset(map(type, states))
@@ -138,7 +139,7 @@ class OptimizerEntry:
                 while key in tensors:
                     key += "'"  # {"a": {"b": x}, "a.b": y}
                 keys[id(tensor)], tensors[key] = key, tensor
-                is_new = not _is_alike(self.states.get(key), tensor)
+                is_new = not _is_alike(self._tensors.get(key), tensor)
                 entries[key] = (
                     self._describe(key, tensor, parameter) if is_new else self.entries[key]
                 )
@@ -151,7 +152,7 @@ class OptimizerEntry:
             elif name := names.get(id(owner)):
                 by_parameter[name] = pack(state, f"{path}.{name}", partial(put, name))
         self._state, self._other_state = by_parameter, pack(other, path, partial(put, ""))
-        self.states, self.entries = tensors, entries
+        self._tensors, self.entries = tensors, entries
 
     def _describe(self, key: str, tensor: Tensor, parameter: str) -> Entry:
         """Return the entry of a state tensor.
@@ -220,7 +221,7 @@ class OptimizerEntry:
         the CPU usually stays there.
 
         Args:
-            key: the name of the tensor, see `states`.
+            key: the name of the tensor, see `tensors`.
             tensor: None: return a tensor with uninitialised memory.
         """
         if (index := self._indexes.get(entry.parameter)) is None:
@@ -257,10 +258,10 @@ class OptimizerEntry:
             index -= len(group["params"])
         return False
 
-    def write_groups(self, metadata: OptimizerMetadata) -> None:
+    def load_state_dict(self, state: OptimizerMetadata) -> None:
         """Restore the hyperparameters. Call this after all schedulers are restored, because their
         `load_state_dict` may have changed the learning rate."""
-        saved = [unpack(group.hyperparameters, _no_tensor) for group in metadata.groups]
+        saved = [unpack(group.hyperparameters, _no_tensor) for group in state.groups]
         self.set_hyperparameters(saved)
 
     def hyperparameters(self) -> list[dict[str, Any]]:
@@ -293,7 +294,7 @@ class OptimizerEntry:
             local_tensor(sharded).set_(local)
             return sharded
 
-        self.write_groups(metadata := snapshot.metadata.optimizers[self.name])
+        self.load_state_dict(metadata := snapshot.metadata.optimizers[self.name])
         self.write_state(metadata, get)
 
     def write_state(
@@ -402,7 +403,7 @@ def _without_params(group: dict[str, Any]) -> dict[str, Any]:
 
 def _numbers(group: dict[str, Any]) -> dict[str, Any]:
     """Replace tensors with one element by numbers, for example the learning rate of a capturable
-    optimizer. `write_groups` writes the number back into the tensor."""
+    optimizer. `load_state_dict` writes the number back into the tensor."""
     return {
         key: value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
         for key, value in group.items()

@@ -1,4 +1,4 @@
-"""The interface with which an object declares its state."""
+"""The interface with which modules, optimizers, loaders and a script's objects give their state."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Protectable:
         """
         return {}
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> Any:
         """Return all other values, which are copied in each step.
 
         They may be numbers, strings, arrays, tensors with one element, and containers of these.
@@ -54,7 +54,7 @@ class Protectable:
         """
         raise NotImplementedError
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: Any) -> None:
         """Take a result of `state_dict`. The tensors already have the values of the same step.
 
         A recovery may call this several times, so it must not change the tensors.

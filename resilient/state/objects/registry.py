@@ -1,19 +1,18 @@
 """Reads and writes the state of the protected objects, such as modules, optimizers and scalers.
 
-Modules and optimizers are read directly, and not through `state_dict()`. So each tensor appears
-once, even with tied weights or a module that has two names, and a surviving rank copies nothing.
-Schedulers, gradient scalers and each `Protectable` are read with `state_dict()`. All other
-objects may differ between the ranks, so `RankState` reads them.
+The state that all replicas share is read through one interface, `Protectable`. The loaders and the
+objects of a script implement it themselves. modules.py and optimizers.py add it to those of torch.
+This module gives each tensor one name, even with tied weights or a module that has two names. All
+other objects may differ between the ranks, so `RankState` reads them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
-from itertools import chain, compress, repeat
-from operator import is_not, methodcaller, or_
-from typing import Any, NamedTuple
+from operator import or_
+from typing import Any
 
 import torch
 from msgspec import structs
@@ -26,7 +25,8 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, Metadata, Scope, entry_of
 from resilient.state.objects.fills import allocate, take_over
-from resilient.state.objects.optimizers import OptimizerEntry
+from resilient.state.objects.modules import BufferSlot, ProtectedModule
+from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
@@ -38,27 +38,27 @@ from resilient.state.snapshot import (
 )
 from resilient.torch_private.tensors import (
     init_scale,
-    is_saved,
+    is_dtensor,
     local_tensor,
-    module_buffers,
-    module_dicts,
     scaler_state,
-    sharded_parameters,
-    submodules,
-    unwrapped,
 )
 
 _REPLICATED = (LRScheduler, torch.amp.GradScaler, Protectable)
 """Objects whose state is equal on all ranks."""
 
 
-class _Buffer(NamedTuple):
-    """The location of a buffer. It is looked up each time, because scripts may replace the
-    tensor."""
+class _Scaler(Protectable):
+    """A protected gradient scaler. Reading it does not wait for the device."""
 
-    key: str
-    owner: nn.Module
-    attribute: str
+    def __init__(self, scaler: torch.amp.GradScaler) -> None:
+        self._scaler = scaler
+
+    def state_dict(self) -> dict[str, Any]:
+        return scaler_state(self._scaler)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        numbers = {k: its.item() if isinstance(its, Tensor) else its for k, its in state.items()}
+        self._scaler.load_state_dict(numbers)
 
 
 class ProtectedObjects:
@@ -97,19 +97,16 @@ class ProtectedObjects:
         self.aliases: dict[str, str] = {}
         self._names: dict[int, str] = {}  # of parameters, by id
         self.always: set[str] = set()
-        self.optimizers: list[OptimizerEntry] = []
+        self.optimizers: list[ProtectedOptimizer] = []
         self.own_formats: list[str] = []
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
-        self._buffers: list[_Buffer] = []
-        self._parameter_dicts: list[Any] = []  # of all submodules
-        self._buffer_dicts: list[Any] = []
-        self._child_dicts: list[Any] = []
-        self._extra: list[tuple[str, str, nn.Module]] = []  # protected name, path, submodule
-        self._others: list[tuple[str, Any]] = []
+        self._modules: dict[str, ProtectedModule] = {}
+        self._buffers: dict[str, BufferSlot] = {}
+        self._others: list[tuple[str, Protectable | LRScheduler | Optimizer]] = []
         self._claimed: set[int] = set()
         self._hooked: list[Optimizer] = []
-        self._all_optimizers: dict[str, OptimizerEntry] = {}  # also those with their own format
+        self._all_optimizers: dict[str, ProtectedOptimizer] = {}  # also those with their own format
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
@@ -120,14 +117,13 @@ class ProtectedObjects:
         }
         for name, value in self.declared.items():
             check_methods(name, value)
-            self._add_parameters(name, tensors_of(name, value).items())
+            self._add_parameters(name, value)
         self._declared_ids = self._read_declared()
         for name, value in self.objects.items():
             if not isinstance(value, nn.Module):
                 self._add_other(name, value, before)
         # An optimizer restores the parameters that it trains.
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
-        self._parts, self._in_modules = self._read_parts(), _values_in(self._parameter_dicts)
         self._check_groups()
         self._name_trained()
         self.entries: dict[str, Entry] = self._describe(before)
@@ -159,7 +155,8 @@ class ProtectedObjects:
     @property
     def extra_states(self) -> list[str]:
         """The key in `Metadata.objects` of each module with `get_extra_state()`."""
-        return [f"{name}.{path}._extra_state" for name, path, _ in self._extra]
+        modules = self._modules.items()
+        return [f"{name}.{key}" for name, its in modules for key in its.with_extra_state]
 
     def is_outdated(self) -> bool:
         """Return whether an optimizer has other groups now, or a module has other parts."""
@@ -167,46 +164,29 @@ class ProtectedObjects:
         return has_new_groups or self.has_new_parts()
 
     def has_new_parts(self) -> bool:
-        """Return whether an object has other parameters, other children or more buffers now.
-
-        This runs in each step, so only the parameters that differ are looked at in Python. FSDP2
-        also exchanges a shard for its gathered form, but that one is not on the same mesh.
-        """
-        old, new = self._in_modules, _values_in(self._parameter_dicts)
-        if len(old) != len(new) or self._read_parts() != self._parts:
-            return True
+        """Return whether an object has other parameters, other children or more buffers now."""
         if self.declared and self._read_declared() != self._declared_ids:
             return True
-        exchanged = compress(zip(old, new, strict=True), map(is_not, old, new))
-        return any(_mesh_of(before) == _mesh_of(now) for before, now in exchanged)
+        return any(its.has_new_parts() for its in self._modules.values())
 
     def _read_declared(self) -> list[tuple[str, int]]:
         return [(k, id(t)) for its in self.declared.values() for k, t in its.tensors().items()]
 
-    def _read_parts(self) -> tuple[int, list[tuple[str, nn.Module]]]:
-        """Return the number of buffers in all modules, and their children."""
-        children = chain.from_iterable(map(methodcaller("items"), filter(None, self._child_dicts)))
-        return sum(map(is_not, _values_in(self._buffer_dicts), repeat(None))), list(children)
-
     # ------------------------------------------------------------ registering
 
     def _add_module(self, name: str, module: nn.Module) -> None:
-        if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
-            raise ConfigError(
-                "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
-                "version 2 in the FSDP options of your framework"
-            )
-        self._add_parameters(name, sharded_parameters(module))
-        for path, owner in submodules(module).items():
-            prefix = f"{name}.{path}." if path else f"{name}."
-            self._add_buffers(prefix, owner)
-            has_extra = type(owner).get_extra_state is not nn.Module.get_extra_state
-            if has_extra and id(owner) not in self._claimed:
-                self._claimed.add(id(owner))
-                self._extra.append((name, path, owner))
+        self._modules[name] = ProtectedModule(module, self._modules.values())
+        self._add_parameters(name, self._modules[name])
+        for path, slot in self._modules[name].buffers():
+            if (buffer := slot.get()) is not None and id(buffer) not in self._claimed:
+                self._check(buffer, key := f"{name}.{path}")
+                self._claimed.add(id(buffer))
+                self._buffers[key] = slot
+                if slot.changes_silently:
+                    self.always.add(key)
 
-    def _add_parameters(self, name: str, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        for path, tensor in tensors:
+    def _add_parameters(self, name: str, value: Protectable) -> None:
+        for path, tensor in tensors_of(name, value).items():
             key = f"{name}.{path}"
             if id(tensor) not in self._claimed:
                 self._check(tensor, key)
@@ -215,30 +195,12 @@ class ProtectedObjects:
             elif self._names.get(id(tensor), key) != key:
                 self.aliases[key] = self._names[id(tensor)]
 
-    def _add_buffers(self, prefix: str, owner: nn.Module) -> None:
-        is_norm = hasattr(owner, "track_running_stats")  # all kinds of batch norm
-        parameters, children = module_dicts(owner)
-        self._parameter_dicts.append(parameters)
-        self._buffer_dicts.append(module_buffers(owner))
-        self._child_dicts.append(children)
-        for attribute, buffer in module_buffers(owner).items():
-            if buffer is None or id(buffer) in self._claimed:
-                continue
-            key = prefix + attribute
-            self._check(buffer, key)
-            self._claimed.add(id(buffer))
-            self._buffers.append(_Buffer(key, owner, attribute))
-            if is_norm:
-                self.always.add(key)
-
     def _add_other(self, name: str, value: Any, before: ProtectedObjects | None) -> None:
         if name in self.of_some and isinstance(value, _REPLICATED) and not self.is_sharded:
             raise ConfigError(
                 f"only some ranks protect {name}, but a {type(value).__name__} is the same on all "
                 "ranks: create and protect it on every rank"
             )
-        if isinstance(value, torch.amp.GradScaler):
-            self.scalers.append(value)
         if isinstance(value, Optimizer):
             self._add_optimizer(name, value, before)
             return
@@ -253,7 +215,10 @@ class ProtectedObjects:
                 f"job.protect({name}=...) cannot check that iterable data continues with the right "
                 "sample: pass the whole data to job.loader(), and protect that loader"
             )
-        if isinstance(value, _REPLICATED):
+        if isinstance(value, torch.amp.GradScaler):
+            self.scalers.append(value)
+            self._others.append((name, _Scaler(value)))
+        elif isinstance(value, (LRScheduler, Protectable)):
             self._others.append((name, value))
         else:
             self.of_rank[name] = value
@@ -269,7 +234,7 @@ class ProtectedObjects:
                 f"job.protect({name}=...) has the type {kind}, whose step() runs no torch step "
                 "hooks: call torch.optim.Optimizer.__init__() in it"
             )
-        entry = OptimizerEntry(name, optimizer)
+        entry = ProtectedOptimizer(name, optimizer)
         given = [id(value) for value in (*self.objects.values(), entry.keeper)]
         for attribute, inner in vars(optimizer).items():
             if isinstance(inner, Optimizer) and id(inner) not in given:
@@ -324,9 +289,8 @@ class ProtectedObjects:
 
     def check_sharded_buffers(self, before: ProtectedObjects) -> None:
         """Raise ConfigError if a new process would not know how a buffer is sharded."""
-        known = {buffer.key for buffer in before._buffers}
         for key, buffer in self.read_buffers().items():
-            if key not in known and _mesh_of(buffer) is not None:
+            if key not in before._buffers and is_dtensor(buffer):
                 raise ConfigError(
                     f"the buffer {key} is a DTensor that was created after job.protect(), which a "
                     "recovery cannot repeat: create it before"
@@ -365,8 +329,8 @@ class ProtectedObjects:
     def read_tensors(self, *, with_optimizers: bool = True) -> StateSnapshot:
         """Return the current state of the modules and of the plain optimizers, by reference."""
         optimizers = self.optimizers if with_optimizers else []
-        metadata = Metadata(optimizers={its.name: its.read() for its in optimizers})
-        states = {key: tensor for its in optimizers for key, tensor in its.states.items()}
+        metadata = Metadata(optimizers={its.name: its.state_dict() for its in optimizers})
+        states = {key: tensor for its in optimizers for key, tensor in its.tensors().items()}
         tensors = self.parameters, self.read_buffers(), states
         return StateSnapshot(0, metadata, *tensors, entries=self.all_entries())
 
@@ -390,15 +354,11 @@ class ProtectedObjects:
             copies[key] = tensor.detach().clone()
             return key
 
-        for name, path, owner in self._extra:
-            label = f"{name}.{path}._extra_state"
-            nodes[label] = pack(owner.get_extra_state(), label, put)
+        for name, module in self._modules.items():
+            for key, state in module.state_dict().items():
+                nodes[f"{name}.{key}"] = pack(state, f"{name}.{key}", put)
         for name, value in self._others:
-            if isinstance(value, torch.amp.GradScaler):
-                state = scaler_state(value)
-            else:
-                state = value.state_dict()
-            nodes[name] = pack(state, name, put)
+            nodes[name] = pack(value.state_dict(), name, put)
         return nodes, copies
 
     def replicated(self) -> list[Any]:
@@ -438,15 +398,11 @@ class ProtectedObjects:
         for name, value in self.declared.items():
             for key, tensor in value.tensors().items():
                 found.setdefault(name, {})[str(key)] = names.get(id(tensor), f"{name}.{key}")
-        return found | {
-            name: dict(_state_dict_names("", value, names))
-            for name, value in self.objects.items()
-            if isinstance(value, nn.Module)
-        }
+        return found | {name: its.saved_names(names) for name, its in self._modules.items()}
 
     def read_buffers(self) -> Tensors:
         """Return the current buffers, without copying them."""
-        found = ((b.key, module_buffers(b.owner).get(b.attribute)) for b in self._buffers)
+        found = ((key, slot.get()) for key, slot in self._buffers.items())
         return {key: tensor for key, tensor in found if tensor is not None}
 
     # ------------------------------------------------------------ writing
@@ -539,7 +495,7 @@ class ProtectedObjects:
             # An inner optimizer learns only of a whole group, and only through the outer one.
             is_plain = entry.keeper is entry.optimizer
             for index, names in enumerate(its.parameters for its in old.groups):
-                if not params.keys() >= set(names):  # `OptimizerEntry.check` refuses the state
+                if not params.keys() >= set(names):  # `ProtectedOptimizer.check` refuses the state
                     break
                 saved = [params[name] for name in names]
                 if index >= len(groups):
@@ -554,11 +510,8 @@ class ProtectedObjects:
 
     def set_buffer(self, key: str, tensor: Tensor) -> None:
         """Create or replace a buffer, unless another pipeline stage has its module."""
-        known = next((its for its in self._buffers if its.key == key), None)
-        if slot := known or self._find_slot(key):
-            module_buffers(slot.owner)[slot.attribute] = tensor
-            if known is None:
-                self._buffers.append(slot)
+        if slot := self._find_buffer(key):
+            slot.set(tensor)
 
     def check_parameter(self, key: str, dtype: torch.dtype, shape: Any) -> Tensor:
         """Return the local tensor of a parameter. Raise ConfigError if it has another form."""
@@ -606,10 +559,11 @@ class ProtectedObjects:
             for key, param in self.parameters.items():
                 take_over(param, snapshot.parameters[key])
             for key, slot in slots.items():
-                _write_buffer(slot, snapshot.buffers[key])
-        for name, path, owner in self._extra:
-            if (label := f"{name}.{path}._extra_state") in snapshot.metadata.objects:
-                owner.set_extra_state(self._unpack(snapshot, label))
+                slot.write(snapshot.buffers[key])
+        for name, module in self._modules.items():
+            saved = snapshot.metadata.objects
+            keys = [key for key in module.with_extra_state if f"{name}.{key}" in saved]
+            module.load_state_dict({key: self._unpack(snapshot, f"{name}.{key}") for key in keys})
         for entry in self.optimizers:
             entry.restore(snapshot)
         self.restore_others(snapshot)
@@ -617,84 +571,33 @@ class ProtectedObjects:
     def restore_others(self, snapshot: StateSnapshot) -> None:
         """Restore the hyperparameters, and objects such as schedulers."""
         for name, value in self._others:
-            state = self._unpack(snapshot, name)
-            if isinstance(value, torch.amp.GradScaler):
-                state = {k: v.item() if isinstance(v, Tensor) else v for k, v in state.items()}
-            value.load_state_dict(state)
+            value.load_state_dict(self._unpack(snapshot, name))
         for entry in self.optimizers:
-            entry.write_groups(snapshot.metadata.optimizers[entry.name])
+            entry.load_state_dict(snapshot.metadata.optimizers[entry.name])
 
     def _unpack(self, snapshot: StateSnapshot, name: str) -> Any:
         # The object may keep a tensor and write to it, so it gets a copy.
         others, node = snapshot.others, snapshot.metadata.objects[name]
         return unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
 
-    def _slots_for(self, saved: Tensors) -> dict[str, _Buffer]:
-        slots = {buffer.key: buffer for buffer in self._buffers}
+    def _slots_for(self, saved: Tensors) -> dict[str, BufferSlot]:
         for key in saved:
-            if key not in slots:
-                slot = self._find_slot(key)
-                if slot is None:
-                    raise ConfigError(
-                        f"the state to be restored holds the buffer {key}, which the protected "
-                        "objects lack: build the same model at each entry"
-                    )
-                self._buffers.append(slot)
-                slots[key] = slot
-        return {key: slots[key] for key in saved}
+            if self._find_buffer(key) is None:
+                raise ConfigError(
+                    f"the state to be restored holds the buffer {key}, which the protected "
+                    "objects lack: build the same model at each entry"
+                )
+        return {key: self._buffers[key] for key in saved}
 
-    def _find_slot(self, key: str) -> _Buffer | None:
-        """Find a buffer that the module has registered as None, or registers in its first
-        forward."""
+    def _find_buffer(self, key: str) -> BufferSlot | None:
+        """Return the location of a buffer, also if its module has not created it yet."""
         name, _, path = key.partition(".")
-        owner = self.objects.get(name)
-        *parents, attribute = path.split(".")
-        for parent in parents:
-            if isinstance(owner, nn.Module):
-                owner = getattr(unwrapped(owner), parent, None)
-        if not isinstance(owner, nn.Module):
-            return None
-        if attribute in module_buffers(owner := unwrapped(owner)):
-            return _Buffer(key, owner, attribute)
-        if getattr(owner, attribute, None) is None:
-            if hasattr(owner, attribute):
-                delattr(owner, attribute)
-            owner.register_buffer(attribute, None)
-            return _Buffer(key, owner, attribute)
-        return None
+        is_late = key not in self._buffers and name in self._modules
+        if is_late and (slot := self._modules[name].find_buffer(path)):
+            self._buffers[key] = slot
+        return self._buffers.get(key)
 
 
 def _is_within(key: str, names: Iterable[str]) -> bool:
     """Return whether a key is one of these names, or a path that begins with one."""
     return any(f"{key}.".startswith(f"{name}.") for name in names)
-
-
-def _values_in(dicts: Iterable[Any]) -> list[Any]:
-    return list(chain.from_iterable(map(methodcaller("values"), filter(None, dicts))))
-
-
-def _mesh_of(tensor: Tensor | None) -> Any:
-    return getattr(tensor, "device_mesh", None)
-
-
-def _state_dict_names(
-    prefix: str, module: nn.Module, names: Mapping[int, str]
-) -> Iterator[tuple[str, str]]:
-    """Map the keys of the unwrapped module to names. `names` has the name for each tensor's id."""
-    module = unwrapped(module)
-    own = module.named_parameters(recurse=False, remove_duplicate=False)
-    for attribute, tensor in [*own, *module_buffers(module).items()]:
-        if id(tensor) in names and is_saved(module, attribute):
-            yield prefix + attribute, names[id(tensor)]
-    for attribute, child in module.named_children():
-        yield from _state_dict_names(f"{prefix}{attribute}.", child, names)
-
-
-def _write_buffer(slot: _Buffer, saved: Tensor) -> None:
-    buffers = module_buffers(slot.owner)
-    mine = local_tensor(buffers.get(slot.attribute))
-    if mine is None or mine.shape != saved.shape or mine.dtype != saved.dtype:
-        like = next(slot.owner.parameters(), saved) if mine is None else mine
-        buffers[slot.attribute] = saved.detach().to(like.device, copy=True)
-    elif mine.data_ptr() != saved.data_ptr() or mine.device != saved.device:
-        mine.copy_(saved)

@@ -11,6 +11,8 @@ from torch import Tensor, nn
 
 import resilient
 from resilient.errors import ConfigError
+from resilient.state.objects.modules import ProtectedModule
+from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
@@ -49,6 +51,26 @@ def step(model: nn.Module, adam: torch.optim.Optimizer, mean: Average) -> None:
     adam.step()
     adam.zero_grad()
     mean.update(model)
+
+
+def test_modules_and_optimizers_give_their_state_through_the_same_interface():
+    def trained(num_steps: int) -> tuple[dict[str, Any], list[resilient.Protectable]]:
+        objects = objects_of(net())
+        for _ in range(num_steps):
+            step(**objects)
+            objects["adam"].param_groups[0]["lr"] /= 2
+        (optimizer,) = ProtectedObjects(objects).optimizers
+        return objects, [ProtectedModule(objects["model"]), optimizer, objects["mean"]]
+
+    (expected, sources), (objects, targets) = trained(3), trained(1)
+    for source, target in zip(sources, targets, strict=True):
+        state, _ = source.state_dict(), target.state_dict()
+        for name, tensor in target.tensors().items():
+            tensor.detach().copy_(source.tensors()[name].detach())
+        target.load_state_dict(state)
+    step(**objects)
+    step(**expected)
+    torch.testing.assert_close(objects["mean"].weights, expected["mean"].weights, rtol=0, atol=0)
 
 
 def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
