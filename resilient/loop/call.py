@@ -454,7 +454,7 @@ class TrainCall:
             raise ConfigError(
                 f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "
                 "and its optimizer, go back to the old settings. A script with job.protect() can "
-                "also protect what has changed under a new name"
+                "also protect a changed loader or value under a new name"
             ).with_traceback(error.__traceback__) from None
         is_new_setting = point.is_start and first.world_size == self.context.first_world_size
         line = first.describe_changes(is_new_setting=is_new_setting)

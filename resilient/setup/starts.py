@@ -14,7 +14,7 @@ from resilient.errors import CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import CheckpointOptions
 from resilient.state.places import checkpoint_writer
-from resilient.state.places.checkpoint_files import step_dir, steps_in
+from resilient.state.places.checkpoint_files import INDEX, manifest_name, step_dir, steps_in
 from resilient.stderr import say
 
 MAX_LISTED = 10
@@ -25,10 +25,18 @@ def check_beginning(options: CheckpointOptions) -> None:
     """Check that the job may begin at step 0.
 
     Raises:
-        ConfigError: the checkpoint of `--resume-from` does not exist.
+        ConfigError: the checkpoint of `--resume-from` does not exist, or the directory is itself a
+            checkpoint.
         CheckpointUnreadable: the directory cannot be read, or has a checkpoint after all.
     """
     steps, chosen = steps_in(options.directory), options.chosen_step()
+    if all(
+        os.path.exists(os.path.join(options.directory, its)) for its in (INDEX, manifest_name(0))
+    ):
+        raise ConfigError(
+            f"--checkpoint-dir {options.directory} is a single checkpoint: give the directory that "
+            "contains it under its name step-*"
+        )
     if chosen and chosen not in steps:
         found = f"choose one of its steps ({_listed(steps)})" if steps else "it has none at all"
         raise ConfigError(

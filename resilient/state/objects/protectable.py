@@ -20,7 +20,7 @@ class Protectable:
     follow a new mesh, and have their names in a checkpoint:
 
         class Average(resilient.Protectable):
-            def __init__(self, model):
+            def __init__(self, model):  # without the wrapper of DDP, which changes the names
                 self.weights = {k: p.detach().clone() for k, p in model.named_parameters()}
                 self.num_updates = 0
 

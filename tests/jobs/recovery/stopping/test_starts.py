@@ -134,6 +134,8 @@ def test_the_rate_of_an_epoch_can_be_changed_within_the_epoch(start):
     assert not lines_with("changed since", run) and start.files() == before
     (line,) = lines_with("under a new name", start({"width": 6}, code=2))
     assert "(6, 4)" in line and start.files() == before
+    run = start({}, f"--checkpoint-dir={start.directory / 'step-00000024'}", code=2)
+    assert lines_with("is a single checkpoint", run) and start.files() == before
 
 
 @pytest.mark.slow
