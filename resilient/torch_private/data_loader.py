@@ -240,6 +240,10 @@ class _SeededIterator(_MultiProcessingDataLoaderIter):
     base_seed: int
     _base_seed: Any = property(lambda self: self.base_seed, lambda self, drawn: None)
 
+    def _reset(self, *args: Any, **kwargs: Any) -> None:
+        _take_over(self)  # the first request may kill a data worker before the constructor returns
+        super()._reset(*args, **kwargs)
+
 
 class CarefulLoader(DataLoader):
     """A DataLoader with data workers that leaves no process behind if one of them cannot start.

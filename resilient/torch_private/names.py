@@ -24,7 +24,7 @@ NEEDED: Names = {
     "torch.utils.data._utils:pin_memory": "pin_memory",
     "torch.utils.data._utils:signal_handling": "_SIGCHLD_handler_set _remove_worker_pids",
     "torch.utils.data._utils:worker": "_generate_state",
-    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_try_get_data",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_reset _try_get_data",
     "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
     "_pin_memory_thread _pin_memory_thread_done_event _shutdown _worker_pids_set "
     "_worker_result_queue _workers _workers_status",

@@ -416,6 +416,21 @@ def waiting_bytes(fd: int) -> int:
     return size[0]
 
 
+def test_a_data_worker_may_die_before_torch_has_sent_all_first_requests(monkeypatch):
+    """Torch's handler of SIGCHLD could raise inside a queue, which would then stay locked."""
+    kind = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
+    put = kind._try_put_index
+
+    def put_and_kill(iterator: Any) -> None:
+        monkeypatch.undo()
+        put(iterator)
+        os.kill(pid := iterator._workers[0].pid, signal.SIGKILL)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+    monkeypatch.setattr(kind, "_try_put_index", put_and_kill)
+    assert flat(make(Numbers(16), shuffle=False, num_workers=1)) == list(range(16))
+
+
 def test_a_sample_that_always_kills_is_the_data_sets_fault(tmp_path):
     counter = tmp_path / "deaths"
     counter.touch()
