@@ -381,7 +381,8 @@ class Restoration:
             part = self._copy(parts, holders, wanted, memory)
         if sends_own and not (offer and offer.is_live):
             give_up_own()
-            parts.clear()
+            if self.placement.has_mesh or len(chosen) == len(self.shards):  # else see `_spread`
+                parts.clear()
         if offer and offer.source == "memory":  # the optimizers must not write to a checkpoint
             entries, states = part.manifest.entries, part.snapshot().states.items()
             copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in states}
