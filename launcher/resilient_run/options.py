@@ -105,6 +105,7 @@ class Options:
     metrics: tuple[str, int] | None = None
     slow_ranks: str = "report"
     rehearse: bool = False
+    arena: str = "yes"
 
     @property
     def checkpoints(self) -> CheckpointOptions:
@@ -337,6 +338,8 @@ TABLE = {
            "rank.", default=1),
     Option("--rehearse", NODE, "Let each spare run the train function for one step that is thrown "
            "away, so that a replacement need not compile the model."),
+    Option("--arena {yes,no}", NODE, "Whether a rank on the CPU keeps its shard in memory that "
+           "outlives its process, so that its death repeats no step.", default="yes"),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
            "continue without it.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "

@@ -51,6 +51,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.layout import MeshLayout, choose
 from resilient.protocol.mesh.parallel import Parallel
@@ -69,9 +70,11 @@ from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
+from resilient.state import blocks
 from resilient.state.objects import fills
 from resilient.state.objects.marks import ATOMS
 from resilient.state.places import checkpoint_writer
+from resilient.state.places.arena import Arena
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.checkpoint_reader import step_to_resume
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
@@ -79,7 +82,7 @@ from resilient.state.protect import Protected
 from resilient.state.small.rank_state import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
-from resilient.torch_private.names import FILLS
+from resilient.torch_private.names import ARENA, FILLS
 from resilient.torch_private.tensors import deterministic_kernels
 
 WRITER_WAIT_S = 30.0
@@ -499,12 +502,17 @@ def _state(
         except OSError as error:  # a security policy may hide the files of the agent
             if parallel is not None and parallel.copy_every != 0:
                 say(f"shards are not copied, because the node's memory cannot be opened: {error}")
+    arena = None
+    if client is not None and settings.arenas_path and ARENA.is_usable():
+        with suppress(OSError):  # as above
+            arena = Arena(NodeArenas(os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)))
     return Protected(
         page,
         note=say,
         derived_random=exact,
         memory_checkpoints=checkpoints,
         verify_every=settings.verify_every,
+        arena=arena,
     )
 
 
@@ -785,6 +793,9 @@ class _Worker:
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
         if device.type == "cpu":
             heap.keep_freed_memory()
+            blocks.watch_exports()
+        else:
+            self._context.protected.context.arena = None  # it has only host memory
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
@@ -927,6 +938,8 @@ class _Worker:
         read any more, and the process groups cannot be destroyed.
         """
         step, persisted = self._context.step, self._persisted_step()
+        if info.harm is Harm.HARDWARE:
+            self._context.protected.context.unseal()
         self._context.protected.rank_state.end_sending()
         self._client.send(
             ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)

@@ -597,12 +597,13 @@ class Plan(Struct, frozen=True, dict=True):
         return found
 
 
-SourceName: TypeAlias = Literal["live", "prepared", "copy", "memory", "disk"]
+SourceName: TypeAlias = Literal["live", "prepared", "copy", "arena", "memory", "disk"]
 
 DISTANCES: dict[SourceName, int] = {
     "live": 0,  # the tensors with which a process has trained
     "prepared": 0,  # the same after a section, in whose vote the process was interrupted
     "copy": 0,  # a part that a process has borrowed
+    "arena": 0,  # the tensors with which a dead process has trained, in the memory of its node
     "memory": 1,  # a checkpoint in the memory of a node
     "disk": 2,
 }

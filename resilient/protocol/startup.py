@@ -54,6 +54,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         memory_path: the file of the node's memory. "": there are no memory checkpoints.
         memory_every: the steps between two memory checkpoints. None: the worker chooses them.
         metrics_directory: the directory for the values of `job.log`.
+        arenas_path: the file of the `NodeArenas`. "": the ranks do not use it.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -61,6 +62,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     memory_every: int | None = None
     metrics_directory: str = ""
     verify_every: int = 0
+    arenas_path: str = ""
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -36,11 +36,12 @@ class CommittedState:
     Attributes:
         snapshot: the tensor state by reference, and copies of the metadata.
         is_dirty: the tensors may have been changed, although their version counters are the same.
+        is_sealed: the arena has a checksum of these values; see keeping/sealing.py.
     """
 
     def __init__(self, snapshot: StateSnapshot) -> None:
         self.snapshot = snapshot
-        self.is_dirty = False
+        self.is_dirty = self.is_sealed = False
         self._versions = self._read_versions()
         self._checksums: tuple[int, dict[str, int]] | None = None  # of how much, and their values
         self._marks: dict[str, int] | None = None

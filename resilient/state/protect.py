@@ -29,11 +29,13 @@ from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.replicas import Replicas
 from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.resumption import Resumption
+from resilient.state.keeping.sealing import Sealing
 from resilient.state.keeping.sections import SectionCommit
 from resilient.state.keeping.sources import Sources
 from resilient.state.manifest import Mesh, Placement
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.places import checkpoint_writer
+from resilient.state.places.arena import Arena
 from resilient.state.places.memory_checkpoint import (
     MemoryCheckpoints,
 )
@@ -55,6 +57,7 @@ class Protected:
             so the generators need not be kept.
         memory_checkpoints: the memory checkpoints of this process, or None if there are none.
         verify_every: the option with which this process was started. Nodes may differ.
+        arena: see `RankContext`.
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
             small state there, for the rank that writes a checkpoint. It may be set later.
     """
@@ -68,17 +71,21 @@ class Protected:
         checkpoint_directory: str | None = None,
         memory_checkpoints: MemoryCheckpoints | None = None,
         verify_every: int = 0,
+        arena: Arena | None = None,
     ) -> None:
         note = note or (lambda line: None)
         context = RankContext(page, note, memory_checkpoints, checkpoint_directory, verify_every)
-        self.context = context
+        self.context, context.arena = context, arena
         self.rank_state = RankState(page, note, has_derived_random=derived_random)
         self.live = live = LiveState(context, self.rank_state)
         self.changes = ScriptChanges(live)
         self.replay = Replay(context, live, self.changes)
         self.result = KeptResult(context, live, self.replay)
         self.memory = MemorySaver(context, live)
-        self.sections = SectionCommit(context, live, self.replay, self.result, self.memory)
+        self._sealing = Sealing(context, live, self.result)
+        self.sections = SectionCommit(
+            context, live, self.replay, self.result, self.memory, self._sealing
+        )
         self.sources = Sources(context, live, self.sections)
         self.disk = DiskSaver(context, live, self.memory, self.sources)
         self.replicas = Replicas(context, live, self.memory, self.disk)
@@ -148,7 +155,8 @@ class Protected:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
         resumption.settle(resume_point)
-        self.memory.begin(resumption.needed)
+        self._sealing.seal()
+        self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
         self.replicas.compare_owners()
         return resume_point.step
 
@@ -182,6 +190,7 @@ class Protected:
         snapshot = self.live.commit(step, is_wary=is_wary, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
+        self._sealing.seal()
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, and leave the generation.
@@ -198,6 +207,7 @@ class Protected:
             self.replay.undo_writes(committed)
             if not committed.is_dirty:
                 committed.look()
+            self._sealing.check(committed)
         copies, in_memory = self.sources.describe()
         directory = self.context.checkpoint_directory
         if directory is not None and (copies or in_memory):

@@ -87,6 +87,13 @@ NEEDED_BY_TORCHRUN: Names = {
 }
 """The names of torchrun_handler.py, which only `torchrun --rdzv-backend etcd3` uses."""
 
+ARENA = Feature(
+    "a sharded job returns to a memory checkpoint when a rank dies",
+    {
+        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _get_tracing_state _set_tracing_state",
+        "torch:UntypedStorage": "_swap_data_ptr_",
+    },
+)
 FILLS = Feature(
     "each recovery initialises the weights again, which takes longer",
     {
@@ -144,7 +151,14 @@ def check_torch() -> None:
         is_new = not name.startswith("__") and name.lstrip("_") not in known
         if is_new and _is_table(world, name):
             raise unsupported(f"has the unknown table {name} of process groups", "torch")
-    for feature in (FILLS, FLIGHT_RECORDER, KEPT_BACK_ENDS, QUIET_SCHEDULERS, WAITS_IN_BACKWARD):
+    for feature in (
+        ARENA,
+        FILLS,
+        FLIGHT_RECORDER,
+        KEPT_BACK_ENDS,
+        QUIET_SCHEDULERS,
+        WAITS_IN_BACKWARD,
+    ):
         feature.is_usable()
 
 

@@ -73,7 +73,7 @@ MUTANTS = {
     ),
     "a restored optimizer uses the memory of the checkpoint": Mutant(
         "resilient/state/moving/restore.py",
-        old='if offer and offer.source == "memory":',
+        old="if offer and not offer.is_live:",
         new="if False:",
         killer=PROTECT + "test_a_restored_optimizer_does_not_follow_the_slot_of_its_checkpoint",
     ),

@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TextIO
 
-from resilient.errors import ConfigError
+from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     ErrorInfo,
@@ -217,12 +217,14 @@ class Console:
     def _show_traceback(self) -> None:
         """Write the traceback of the error that the job has recovered from, the first time.
 
-        If the error ends the job or the process, the rank prints the traceback itself.
+        If the error ends the job or the process, the rank prints the traceback itself. A missing
+        copy of the state needs none.
         """
         if self._error is None or self._error[1].ends_process:
             return
         who, error = self._error
-        if (error.type_name, error.frame) not in self._shown_errors:
+        is_of_script = not error.type_name.endswith(f".{CheckpointMissing.__name__}")
+        if is_of_script and (error.type_name, error.frame) not in self._shown_errors:
             self._shown_errors.add((error.type_name, error.frame))
             # The text may come from another node. With the indentation, it cannot begin a line.
             lines = printable(error.text.rstrip()).replace("\n", "\n  ")
@@ -378,7 +380,10 @@ def _who(plan: Plan | None, worker: Worker) -> str:
 
 def _memory_of(plan: Plan, before: JobState) -> str:
     resume_point, last = plan.resume_point, before.plan
-    in_memory = {its.step for copies in before.in_memory.values() for its in copies}
+    copies = [its for of_node in before.in_memory.values() for its in of_node]
+    if any(its.source == "arena" and resume_point.is_in(its) for its in copies):
+        return "the shards in memory"
+    in_memory = {its.step for its in copies if its.distance}
     # The state of a living rank is at most one step behind that of a lost rank.
     if resume_point.step in in_memory and resume_point.step < before.committed_step - 1:
         return "a memory checkpoint"

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 from resilient_run.report.text import counted
 
-_ONE_RANK = "a rank dies"
+_ONE_RANK, _ALL_RANKS = "a rank dies", "all ranks die"
 _SURVIVORS = {
     _ONE_RANK: ("memory", "disk", "bucket"),
-    "all ranks die": ("memory", "disk", "bucket"),
+    _ALL_RANKS: ("memory", "disk", "bucket"),
     "a node is lost": ("peer", "disk", "bucket"),
     "all nodes are lost": ("disk", "bucket"),
     "the disk is lost, too": ("bucket",),
@@ -33,6 +33,10 @@ def setbacks(
             continue
         if fault == _ONE_RANK and num_shards < world_size and world_size % num_shards == 0:
             texts[fault] = "no step is lost"  # each part has a replica
+            continue
+        # An arena has only the newest step. A rank may have committed one since it was read.
+        if fault in (_ONE_RANK, _ALL_RANKS) and (copies.get("arena") or -2) >= step - 1:
+            texts[fault] = "no step is lost, except during the optimizer step"
             continue
         if "peer" in places and "peer" not in copies:
             continue

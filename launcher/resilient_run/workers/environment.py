@@ -123,7 +123,9 @@ def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]
     return {**os.environ, **of_tester(options, Slot(options.node, 0), of_script)}
 
 
-def of_settings(options: Options, run_directory: str, memory_fd: int) -> dict[str, str]:
+def of_settings(
+    options: Options, run_directory: str, memory_fd: int, arenas_fd: int
+) -> dict[str, str]:
     """Return the variable with the `WorkerSettings`, which are the same for all workers."""
     settings = startup.WorkerSettings(
         options.checkpoints if options.checkpoint_dir else None,
@@ -131,6 +133,7 @@ def of_settings(options: Options, run_directory: str, memory_fd: int) -> dict[st
         memory_every=options.memory_checkpoint_every,
         metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),
         verify_every=options.verify_every,
+        arenas_path=f"/proc/{os.getpid()}/fd/{arenas_fd}" if options.arena == "yes" else "",
     )
     return startup.as_variable(settings)
 

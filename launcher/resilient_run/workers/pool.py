@@ -31,6 +31,7 @@ from resilient.imports import IMPORTED_AHEAD
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.page import Reading
@@ -129,8 +130,9 @@ class WorkerPool:
         self._connect = connect
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
-        self._memory = NodeMemory.create()
-        self._settings = environment.of_settings(options, logs.run_directory, self._memory.fd)
+        self._memory, self._arenas = NodeMemory.create(), NodeArenas.create()
+        fds = self._memory.fd, self._arenas.fd
+        self._settings = environment.of_settings(options, logs.run_directory, *fds)
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
         self.injected = InjectedFaults(options.injections)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
@@ -560,6 +562,8 @@ class WorkerPool:
         event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
         event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
         self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
+        if status == -signal.SIGBUS and process.pid:  # the kernel reports a bad page in this way
+            self._arenas.distrust(process.pid)
         self._report_memory_checkpoints()
         self.injected.on_exit(process.page)
         self.rank_pages.on_exit(worker, process.page)
@@ -696,13 +700,14 @@ class WorkerPool:
         return written if written > (known or 0) else known
 
     def _report_memory_checkpoints(self) -> None:
-        """Report the checkpoints in the memory of this node, if they have changed."""
+        """Report the checkpoints and the orphans of this node, if they have changed."""
         if self._is_closed:
             return
         found = self._memory.checkpoints()
         if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
             found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
         state_copies = tuple(its.label for its in found)
+        state_copies += tuple(its.label for its in self._arenas.orphans().values())
         if state_copies != self._reported_checkpoints:
             self._reported_checkpoints = state_copies
             self._see(ev.CheckpointsInMemory(self.options.node, state_copies))
@@ -796,10 +801,17 @@ class WorkerPool:
         of_all_nodes = self._memory.whole_steps()  # only the ranks know what other nodes have
         in_memory += [of_all_nodes["memory"]] if "memory" in of_all_nodes else []
         return {
+            **self._newest_in_arenas(plan),
             "memory": max(in_memory, default=None),
             **{place: step for place, step in of_all_nodes.items() if place != "memory"},
             "disk": max(on_disk, self._persisted_by_ended) or None,
         }
+
+    def _newest_in_arenas(self, plan: Plan) -> dict[str, int]:
+        """Return the last step that all ranks of this node have sealed, if there is one."""
+        records = self._arenas.records().values()
+        steps = [its.step for its in records if its.generation == plan.generation]
+        return {"arena": min(steps)} if len(steps) == len(self._local_members(plan)) else {}
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

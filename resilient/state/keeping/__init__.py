@@ -7,6 +7,7 @@ Each of them uses only those above it. Their methods are called from the trainin
     changes.py      keeps what a script has changed since the start that wrote its checkpoint
     replay.py       undoes the effects of code that runs again after a fault
     result.py       sets the result of a training aside
+    sealing.py      lets the committed step outlive this process
     memory.py       makes the memory checkpoints
     sections.py     adds the changes of a section to the committed step
     sources.py      lists and opens the copies that this process can give

@@ -15,6 +15,7 @@ from resilient.protocol.page import Page
 from resilient.state.gather import gather_words
 from resilient.state.manifest import Placement
 from resilient.state.moving.restore import RankOptions
+from resilient.state.places.arena import Arena
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 
 
@@ -33,6 +34,7 @@ class RankContext:
             broadcasts. It is None before the first call of `protect`.
         local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
         old_group: see `RankOptions`.
+        arena: the memory that outlives this process, or None if there is none.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
         options: of each rank.
@@ -48,6 +50,7 @@ class RankContext:
     needs_first_weights: bool | None = None
     local_group: int | None = None
     old_group: int | None = None
+    arena: Arena | None = None
     # The current generation.
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
     rank: int = 0
@@ -114,6 +117,11 @@ class RankContext:
         """Wait for copies that are still being made, because the state is about to change."""
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.wait_for_copies()
+
+    def unseal(self) -> None:
+        """Note that the arena no longer has a committed step."""
+        if self.arena is not None:
+            self.arena.unseal()
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait for the checkpoints that the writer process of this node is writing."""

@@ -198,6 +198,7 @@ class LiveState:
         """Note that the tensor state is about to change."""
         context = self._context
         context.wait_for_copies()
+        context.unseal()
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return

@@ -63,17 +63,16 @@ class MemorySaver:
                 if record := predecessor.kept(other):
                     context.page.pin(other, record)
 
-    def begin(self, needed: ResumePoint | None) -> None:
+    def begin(self, needed: ResumePoint | None, *, may_be_older: bool) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective.
 
         Args:
-            needed: see `MemoryCheckpoints.keep_best`.
+            needed, may_be_older: see `MemoryCheckpoints.keep_best`.
         """
         checkpoints, group = self._context.memory_checkpoints, self._context.group()
         if self._live.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
-            checkpoints.keep_best(
-                partial(gather, group=group), needed, self._live.placement.sharding_id
-            )
+            of_all, sharding_id = partial(gather, group=group), self._live.placement.sharding_id
+            checkpoints.keep_best(of_all, needed, sharding_id, may_be_older=may_be_older)
             self.checkpoint()
 
     def checkpoint(self) -> None:

@@ -159,6 +159,9 @@ class KeptResult:
         committed.take_marks()  # there are some if no epoch was left
         committed.look()
         if self._context.checkpoint_directory is None:
+            if (arena := self._context.arena) and arena.has_changed(committed.tensors()):
+                committed.is_sealed = False
+                arena.unseal()
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state
         else:
             committed.check_sample()

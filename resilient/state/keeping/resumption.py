@@ -78,6 +78,8 @@ class Resumption:
         old_id = None if is_initial else (on_disk or point).sharding_id
         if point.kind is not ResumeKind.MEMORY:
             self._sources.give_up()
+        if context.arena is not None:
+            context.arena.sweep(lambda label: label.version == point.version)
         if is_initial:  # other ranks have step 0 after the next collective
             rank_state.begin()
         registry, owners = self._find_owners(registry, on_disk)

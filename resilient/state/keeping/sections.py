@@ -15,6 +15,7 @@ from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.result import KeptResult
+from resilient.state.keeping.sealing import Sealing
 from resilient.state.small.rank_state import record_of
 
 
@@ -41,12 +42,14 @@ class SectionCommit:
         replay: Replay,
         result: KeptResult,
         memory: MemorySaver,
+        sealing: Sealing,
     ) -> None:
         self._context = context
         self._live = live
         self._replay = replay
         self._result = result
         self._memory = memory
+        self._sealing = sealing
         self._section: _Section | None = None  # it is kept between two generations
 
     def begin(self) -> None:
@@ -96,6 +99,7 @@ class SectionCommit:
         live.rank_state.accept(section.step, section.record)
         if section.state is not None:
             live.committed = section.state
+            self._sealing.seal()
             self._memory.copy_section(section.step)
 
     def prepared(self) -> CommittedState | None:

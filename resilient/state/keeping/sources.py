@@ -3,12 +3,13 @@
 Each place is a `StateSource`, which lists the labels of its copies, and opens one of them. No
 source decides which copy is used; protocol/resume_point.py does. So a new place needs such a class,
 and a name with a distance in DISTANCES. The source for the memory of the node, which also has the
-copies from the previous node, is `MemoryCheckpoints`.
+copies from the previous node, is `MemoryCheckpoints`. That for dead ranks is `Arena`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -92,14 +93,14 @@ class Sources:
     def _copies(self) -> dict[StateCopy, Callable[[], Part]]:
         """Return the copies in all places except the disk, nearest first."""
         sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
-        if (checkpoints := self._context.memory_checkpoints) is not None:
-            sources.append(checkpoints)
-        return copies_in(*sources)
+        of_node = self._context.arena, self._context.memory_checkpoints
+        return copies_in(*sources, *(its for its in of_node if its is not None))
 
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
         job may return."""
-        found = [label for label in self._copies() if not label.distance]
+        found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
+        found += self._context.arena.adopted if self._context.arena else []
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
         in_memory: list[int] = []
         if checkpoints is not None and (not found or placement.num_shards > 1):
@@ -111,7 +112,8 @@ class Sources:
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
-        holdings = Holdings(self.give_up, self._give_up_own)
+        holdings = Holdings(self.give_up, self._give_up_own, self._context.arena)
+        holdings.is_sealed = self._live.committed is not None and self._live.committed.is_sealed
         # Without shards, the leader has chosen the ranks that give the state.
         if resume_point.sharding_id or self._context.rank in resume_point.source_ranks:
             if self._live.placement.sharding_id == resume_point.sharding_id:
@@ -129,7 +131,11 @@ class Sources:
         """Return one part for each shard of the resume point that this process can read."""
         copies = reversed(self._copies().items())
         nearest = {label.shard: read for label, read in copies if resume_point.is_in(label)}
-        return [read() for read in nearest.values()]
+        parts = []
+        for read in nearest.values():
+            with suppress(CheckpointMissing):  # the restore then finds that the shard is lost
+                parts.append(read())
+        return parts
 
     def open(self, label: StateCopy) -> Part:
         """Return the part that the leader has chosen.
@@ -147,10 +153,13 @@ class Sources:
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
+        self._context.unseal()
         self._live.committed, self.borrowed = None, []
 
     def _give_up_own(self) -> None:
         """Forget the own part, because the restore may overwrite its tensors."""
+        if self._live.committed is not None:
+            self._context.unseal()
         self._live.committed = None
 
 

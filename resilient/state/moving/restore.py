@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -28,6 +28,7 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import DISTANCES, StateCopy
 from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
+from resilient.state.blocks import is_own_memory
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
 from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
@@ -38,6 +39,7 @@ from resilient.state.moving.routes import (
     inherit,
     rounds_in_groups,
     rounds_of,
+    with_one_reader,
 )
 from resilient.state.moving.sharding import Layouts, divide, exchange
 from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
@@ -80,7 +82,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
-        shard: see `Holdings`.
+        shard, is_sealed: see `Holdings`.
         labels: the fields of the label of each of its copies.
         division: that of its parts. None: it has none, or this does not matter.
         place: the mesh and the rank for which its record was made. None: it has none.
@@ -91,10 +93,19 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     num_optimizers: int
     orders: list[int]
     shard: int
+    is_sealed: bool
     labels: tuple[tuple[Any, ...], ...]
     division: StateDivision | None
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
+
+
+class Orphans(Protocol):
+    """The methods of `Arena` that a restore needs besides those of any source."""
+
+    def open(self, label: StateCopy, *, adopts: bool = False) -> Part: ...
+
+    def refuse(self) -> None: ...
 
 
 @dataclass
@@ -104,16 +115,20 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
+        orphans: the source of the copies in arenas, if there is one.
         copies: for the label of each part, a function that returns the part.
         shard: the shard with which the process has trained, even if its tensors are gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
+        is_sealed: see `CommittedState`.
     """
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
+    orphans: Orphans | None = None
     copies: dict[StateCopy, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
+    is_sealed: bool = False
 
 
 class Restoration:
@@ -124,6 +139,7 @@ class Restoration:
         shards: the new shard of each rank, after `describe`.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
+        reads_arena: a shard comes from the arena of a dead rank, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
         old_owners: the `Placement.owners` of the old state, after `load`.
@@ -160,7 +176,7 @@ class Restoration:
         self._old_division: StateDivision | None = None  # see `_Report`
         self.old_owners: Owners = {}
         self.options: list[RankOptions] = []
-        self.had_no_replicas = self.reads_memory = False
+        self.had_no_replicas = self.reads_memory = self.reads_arena = False
         self._reports: list[_Report] = []
         self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
 
@@ -206,7 +222,7 @@ class Restoration:
         if self._old_id and not self.placement.has_mesh and labels:
             part = next(iter(holdings.copies.values()))()
             division = part.manifest.placement.division
-        own = _Report(options, *optimizers, holdings.shard, labels, division)
+        own = _Report(options, *optimizers, holdings.shard, holdings.is_sealed, labels, division)
         if holdings.record:
             record = record_of(holdings.record)
             place = record.layout, record.rank
@@ -279,7 +295,7 @@ class Restoration:
         mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
         if not any(its.is_live for its in mine.values()):
             holdings.give_up_own()
-        parts = {shard: holdings.copies[label]() for shard, label in mine.items()}
+        parts = {shard: self._open(label, holdings, chosen) for shard, label in mine.items()}
         holdings.copies.clear()
         self._records = [
             parts[its.shard].metadata.record for its in mine.values() if not its.is_live
@@ -294,6 +310,20 @@ class Restoration:
         if self.placement.division is StateDivision.BY_RANK:
             self._spread(part.manifest.placement, parts, note)
         return snapshot
+
+    def _open(
+        self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
+    ) -> Part:
+        """Return a part that this rank gives. It takes an arena over if it wants this shard."""
+        if label.source != "arena" or holdings.orphans is None:
+            return holdings.copies[label]()
+        for rank, its in (pair for givers in chosen.values() for pair in givers.items()):
+            if its.is_live and not self._reports[rank].is_sealed:
+                holdings.orphans.refuse()
+                text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
+                raise CheckpointMissing(text, step=its.step)
+        wanted = self.placement.sharding_id, self.placement.shard
+        return holdings.orphans.open(label, adopts=(label.sharding_id, label.shard) == wanted)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
@@ -383,9 +413,10 @@ class Restoration:
             give_up_own()
             if self.placement.has_mesh or len(chosen) == len(self.shards):  # else see `_spread`
                 parts.clear()
-        if offer and offer.source == "memory":  # the optimizers must not write to a checkpoint
+        if offer and not offer.is_live:  # the optimizers must not write to a checkpoint
             entries, states = part.manifest.entries, part.snapshot().states.items()
-            copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in states}
+            foreign = ((key, its) for key, its in states if not is_own_memory(its))
+            copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in foreign}
             return part._replace(tensors=part.tensors | copies)
         return part
 
@@ -406,7 +437,10 @@ class Restoration:
         if (choice := choose_copies(held)) is None:
             raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
         self.reads_memory = choice.distance == DISTANCES["memory"]
-        return {shard: choice.givers(shard) for shard in choice.copies}
+        chosen = {its: with_one_reader(choice.givers(its), self.shards) for its in choice.copies}
+        labels = (label for givers in chosen.values() for label in givers.values())
+        self.reads_arena = any(its.source == "arena" for its in labels)
+        return chosen
 
     def _copy(
         self,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from resilient.protocol.model import StateCopy
 from resilient.state.moving.reshard_plan import FEW
 
 
@@ -28,6 +29,23 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
     had = [heirs.get(rank, -1 if its in taken else its) for rank, its in enumerate(had)]
     free = iter(sorted(set(range(num_shards)).difference(had)))
     return [its if its >= 0 else next(free, rank % num_shards) for rank, its in enumerate(had)]
+
+
+def with_one_reader(givers: Mapping[int, StateCopy], wanted: Sequence[int]) -> dict[int, StateCopy]:
+    """Return the givers of a shard, of which at most one reads an arena.
+
+    All ranks of a node offer its arenas. But each reader compares all bytes with their checksum,
+    and may take the arena over. So it is a rank that wants this shard, if there is one.
+
+    Args:
+        wanted: the new shard of each rank.
+    """
+    readers = [rank for rank, its in givers.items() if its.source == "arena"]
+    if not readers:
+        return dict(givers)
+    shard = givers[readers[0]].shard
+    reader = next((its for its in readers if wanted[its] == shard), readers[shard % len(readers)])
+    return {rank: its for rank, its in givers.items() if rank == reader or rank not in readers}
 
 
 class Route(NamedTuple):

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from resilient.state.blocks import is_own_memory
 from resilient.state.boxes import Box, Even, cut, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.gather import group_of
@@ -208,8 +209,7 @@ class Boxes:
         is_alike = (was.device, was.shape, was.stride()) == (now.device, now.shape, now.stride())
         if not now.numel() or (is_alike and was.data_ptr() == now.data_ptr()):
             return 0
-        # Memory that cannot be resized belongs to something else, such as a checkpoint.
-        if is_hollow(now) and is_alike and was.untyped_storage().resizable():
+        if is_hollow(now) and is_alike and is_own_memory(was):
             now.set_(was)
             return 0
         target = self._target(name)

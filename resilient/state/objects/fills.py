@@ -34,6 +34,7 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
+from resilient.state.blocks import block_of, may_move
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS
@@ -357,11 +358,17 @@ def take_over(new: Tensor, old: Tensor) -> None:
     """Give `new` the values of `old`, without a copy if that is safe. Both may be DTensors.
 
     If `new` is a parameter whose fills were dropped, it takes the memory of `old`, and so do its
-    views. `old` stays readable, but it then shares this memory and changes with `new`. Memory that
+    views. `old` stays readable, but it then shares this memory and changes with `new`. Any
+    parameter takes a block of the arena, because it would move there anyway. Other memory that
     torch has not allocated, such as that of a mapped checkpoint, is always copied.
     """
     new, old = local_tensor(new), local_tensor(old)
     mine, theirs = plain_storage(new), plain_storage(old)
+    if mine is not None and theirs is not None and (block := block_of(theirs)) is not None:
+        is_alike = new.is_cpu and (_View.of(new), mine.nbytes()) == (_View.of(old), block.num_bytes)
+        if is_alike and (mine in _unread or may_move(mine)):
+            swap_memory(mine, block.storage())  # the padding of FSDP2 comes along
+            _pending.pop(mine, None)
     if mine is not None and mine is not theirs and mine in _unread:
         is_alike = (new.device, _View.of(new)) == (old.device, _View.of(old))
         if is_alike and theirs is not None and theirs.resizable() and _covers(old):

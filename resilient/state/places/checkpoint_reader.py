@@ -9,6 +9,7 @@ No file of a checkpoint is a pickle, because a pickle can run any code; see part
 
 from __future__ import annotations
 
+import ctypes
 import io
 import os
 import zlib
@@ -182,8 +183,10 @@ def read_tensors(
 def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
     """Read a tensor from the current position of a file, and return its bytes."""
     dense = tensor.contiguous()
-    content = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8).numpy()
-    file.readinto(content.data)
+    # After `numpy()`, the tensor could never move into an arena.
+    content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
+    content.owner = dense
+    file.readinto(content)
     if dense is not tensor:
         tensor.copy_(dense)
     return content

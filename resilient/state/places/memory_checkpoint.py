@@ -271,6 +271,8 @@ class MemoryCheckpoints:
         gather: Callable[[bytes], list[bytes]],
         needed: ResumePoint | None,
         sharding_id: int,
+        *,
+        may_be_older: bool = False,
     ) -> None:
         """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
 
@@ -282,6 +284,7 @@ class MemoryCheckpoints:
             gather: an all-gather of bytes over all ranks.
             needed: the resume point, if it was read from a checkpoint, which must then stay.
             sharding_id: that of this generation.
+            may_be_older: an older checkpoint also takes this place, so the recovery need not wait.
         """
         own = set(self.labels() if self._role.pair == 0 else ())
         holders: dict[StateCopy, Counter[int]] = {}  # by the label of the first shard
@@ -299,8 +302,10 @@ class MemoryCheckpoints:
             step, its_id = best.step, best.sharding_id
             self._whole = best.generation, step
             is_needed, _, num_nodes, *_ = worth(best)
-            if is_needed and its_id == sharding_id and num_nodes >= 1 + self._role.has_peers:
-                self._next = self._due = step + self._interval
+            is_safe = its_id == sharding_id and num_nodes >= 1 + self._role.has_peers
+            if is_safe and (is_needed or may_be_older):
+                earliest = self._first_step + self._is_automatic
+                self._next = self._due = max(step + self._interval, earliest)
             self._erase_up_to((self._generation, -1))
 
     @property

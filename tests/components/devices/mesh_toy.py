@@ -265,9 +265,9 @@ def inject_into_state(job: resilient.Job) -> None:
     for owner, name in places if job.generation else places[:1]:
         call = ORIGINALS.setdefault(name, getattr(owner, name))
 
-        def struck(*args: Any, name: str = name, call: Any = call) -> Any:
+        def struck(*args: Any, name: str = name, call: Any = call, **kwargs: Any) -> Any:
             fault(job, name)
-            return call(*args)
+            return call(*args, **kwargs)
 
         setattr(owner, name, struck)
 

@@ -101,6 +101,9 @@ def test_the_death_of_a_rank_costs_steps_unless_its_shard_has_a_replica() -> Non
     texts = [setbacks(815, {"memory": 790}, 4, its).get("a rank dies") for its in (0, 1, 2, 4)]
     assert texts == [None, "no step is lost", "no step is lost", "25 steps back (memory)"]
     assert setbacks(815, {"memory": None}, 2, 2) == {"a rank dies": "all steps are lost"}
+    fresh, stale = (setbacks(815, {"arena": its, "memory": 790}, 2, 2) for its in (815, 800))
+    assert fresh["all ranks die"] == "no step is lost, except during the optimizer step"
+    assert stale["all ranks die"] == "25 steps back (memory)"
 
 
 def test_a_fault_sets_the_job_back_to_the_newest_copy_that_survives_it() -> None:

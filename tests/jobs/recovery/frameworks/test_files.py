@@ -51,7 +51,7 @@ def test_kills_and_a_stop_change_neither_the_files_nor_the_model(launch, tmp_pat
     for directory in (out, right):
         (older := directory / OLDER.get(kind, "notes")).parent.mkdir(parents=True)
         older.write_text("older")
-    given = [f"--checkpoint-dir={tmp_path}/c", "--memory-checkpoint-every=4"]
+    given = [f"--checkpoint-dir={tmp_path}/c", "--memory-checkpoint-every=4", "--arena=no"]
     own = (*arguments, f"--out={out}")
     faults = dies("1@7", "01@11", "0@19")
     first = finish(launch, "files", *own, *faults, "--stop-at=26", faults=given, code=75)

@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 import resilient
 from tests.support.waiting import wait_at_gate
 
-WIDTH, HIDDEN, BATCH_SIZE, NUM_STEPS = 12, 24, 4, 14
+WIDTH, BATCH_SIZE, NUM_STEPS = 12, 4, 14
 
 
 class Momentum(torch.optim.Optimizer):
@@ -50,10 +50,13 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--fault", action="append", default=[], help="KIND:AT:RANK:STEP")
     parser.add_argument("--average", action="store_true")
     parser.add_argument("--skip", type=int, help="this step has no optimizer step")
+    parser.add_argument("--hidden", type=int, default=24)
+    parser.add_argument("--write", type=int, help="this step writes to a parameter through .data")
     return parser.parse_args()
 
 
 ARGS = parse()
+HIDDEN = ARGS.hidden
 FAULTS = [fault.split(":") for fault in ARGS.fault]
 # Without copies in memory, a rank needs no other one between its backward pass and the next batch.
 PARALLEL = resilient.Parallel(shard_data=2 if ARGS.replicas else True, copy_every=0)
@@ -84,7 +87,13 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
         line = f"{job.step}\n"
         wait_at_gate(lambda: all(path.exists() and line in path.read_text() for path in begun))
-    if kind.endswith("kill"):
+    if kind.startswith("next-"):  # once every rank has begun this step, and has made its write
+        paths = [ARGS.out / f"committed-{rank}-{job.step}" for rank in range(job.world_size)]
+        paths += [ARGS.out / f"written-{1 - job.rank}"] if job.step == ARGS.write else []
+        wait_at_gate(lambda: all(map(Path.exists, paths)))
+    if kind.endswith("bus"):
+        os.kill(os.getpid(), signal.SIGBUS)
+    elif kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "stall":  # until the generation has ended; what comes next finds that out
         wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
@@ -125,6 +134,9 @@ def main(job: resilient.Job) -> None:
         for x in loader:
             note(f"begun-{job.rank}", f"{job.step}")
             fault(job, "batch")
+            if job.step == ARGS.write:
+                model[0].weight.to_local().data.mul_(0.5)
+                note(f"written-{job.rank}", "")
             x = x.to(job.device)
             (model(x) - x.roll(1, 1)).square().mean().backward()
             fault(job, "before")

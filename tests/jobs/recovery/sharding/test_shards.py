@@ -1,7 +1,7 @@
 """A rank with a shard is interrupted at each moment of a step, and the results stay the same.
 
-Before the optimizer step, a process that lives keeps its shard. Within this step, the job needs a
-memory checkpoint. test_mesh.py has the tests in which processes die.
+Before the optimizer step, a process that lives keeps its shard, and one that dies leaves it in its
+arena. Within this step, the job needs a memory checkpoint. test_mesh.py has further deaths.
 """
 
 from __future__ import annotations
@@ -66,6 +66,37 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
         assert resume_point["sources"] == [[0, num_ranks - 1]], (at, resume_point)
         if at in ("batch", "before") or kind == "raise":  # rank 1 has not committed the step
             assert resume_point["step"] == step, (at, resume_point)
+
+
+LARGE = "--hidden=1001"  # the weights move into the arena, and one shard has padding
+
+
+@pytest.mark.cpu_only
+def test_a_shard_outlives_its_process(launch, whole):
+    faults = ("next-kill:batch:1:3", "kill:before:1:5", "kill:before:0:7", "next-kill:batch:all:9")
+    run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
+    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 7, 9]
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(
+    ("fault", "write", "steps"),
+    [
+        ("kill:middle:1:11", 99, [8]),
+        ("bus:before:1:11", 99, [8]),
+        ("next-kill:batch:1:11", 11, [8]),  # only the survivor has written
+        ("kill:before:all:11", 11, [11, 8]),  # only the checksums know of the write
+    ],
+)
+def test_a_shard_that_may_be_torn_is_not_used(launch, whole, fault, write, steps):
+    more = LARGE, f"--write={write}"
+    arguments = (*more, f"--fault={fault}")
+    job = launch("--memory-checkpoint-every=8", script=SCRIPT, arguments=arguments, num_ranks=2)
+    run = job.wait()
+    assert run.code == 0 and "Traceback" not in run.stderr, run.text()
+    assert [point["step"] for point in resume_points_of(run)] == steps, run.text()
+    assert_same_state(run, whole(*more, num_ranks=2))
 
 
 @pytest.mark.slow

@@ -1,0 +1,193 @@
+"""A part outlives a real process, is used only if it is whole, and leaves no memory behind."""
+
+from __future__ import annotations
+
+import os
+import signal
+import traceback
+from collections.abc import Callable, Iterator
+
+import pytest
+import torch
+
+from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.protocol.arenas import NodeArenas, start_of
+from resilient.protocol.model import StateCopy
+from resilient.state.blocks import is_own_memory, watch_exports
+from resilient.state.objects.fills import take_over
+from resilient.state.parts import as_part
+from resilient.state.places import arena as arena_module
+from resilient.state.places.arena import Arena
+from resilient.state.snapshot import StateSnapshot, Tensors
+
+LABEL = StateCopy(7, "arena", 0, 1, 2, 5)
+LARGE_BYTES = 3 << 20
+
+
+@pytest.fixture
+def node() -> Iterator[NodeArenas]:
+    node = NodeArenas.create()
+    yield node
+    os.close(node.fd)
+
+
+def used_bytes(node: NodeArenas) -> int:
+    return os.fstat(node.fd).st_blocks * 512
+
+
+def tensors() -> Tensors:
+    flat = torch.arange(20_000.0)
+    return {
+        "large": torch.arange(LARGE_BYTES / 4),
+        "transposed": flat[:10_000].view(50, 200).t(),
+        "padded": flat[10_000:19_000],
+        "small": torch.arange(3, dtype=torch.bfloat16),
+        "counter": torch.tensor(7),
+        "empty": torch.empty(0, 4),
+    }
+
+
+def sealed(arena: Arena, state: Tensors) -> Tensors:
+    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)))
+    return state
+
+
+def in_killed_process(node: NodeArenas, work: Callable[[Arena], object]) -> None:
+    """Do some work in a child, which is then killed. An error in the child fails the test."""
+    if not (pid := os.fork()):
+        try:
+            torch.set_num_threads(1)
+            _kept = (arena := Arena(node)), work(arena)
+            os.kill(os.getpid(), signal.SIGKILL)
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(1)
+    assert os.waitpid(pid, 0)[1] == signal.SIGKILL
+
+
+def assert_equal(got: Tensors, expected: Tensors) -> None:
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+def test_each_successor_trains_in_the_same_memory(node):
+    def succeed(arena: Arena) -> None:
+        state = {name: its.zero_() for name, its in tensors().items()}
+        arena.open(LABEL, adopts=True)  # a fault interrupts the first restore
+        assert arena.labels() == [LABEL] and not node.orphans()
+        for name, old in arena.open(LABEL, adopts=True).tensors.items():
+            take_over(state[name], old)
+        assert_equal(sealed(arena, state), tensors())
+        assert arena.moved_bytes == 0
+
+    in_killed_process(node, lambda arena: sealed(arena, tensors()))
+    for _ in range(2):
+        in_killed_process(node, succeed)
+    assert LARGE_BYTES < used_bytes(node) < 1.1 * LARGE_BYTES
+    read = Arena(node).open(LABEL).tensors
+    assert_equal(read, tensors())
+    assert not is_own_memory(read["large"])
+
+
+def test_the_arena_of_a_living_process_is_neither_offered_nor_freed(node):
+    def look(other: Arena) -> None:
+        other.sweep(lambda label: False)
+        assert other.labels() == []
+
+    def live(arena: Arena) -> None:
+        state = sealed(arena, tensors())
+        in_killed_process(NodeArenas(node.fd), look)
+        assert_equal(state, tensors())
+
+    in_killed_process(node, live)
+
+
+@pytest.mark.parametrize("damage", ["write", "exchange", "description", "unseal", "distrust"])
+def test_a_doubtful_arena_is_refused_and_freed(node, damage):
+    def die(arena: Arena) -> Tensors:
+        words = (state := sealed(arena, tensors()))["large"].view(torch.int64)
+        {
+            "write": lambda: words[-1:].bitwise_xor_(1),
+            "exchange": lambda: words[:2].copy_(words[:2].flip(0)),
+            "description": lambda: os.pwrite(node.fd, b"?", start_of(0) + 20),
+            "unseal": arena.unseal,
+            "distrust": lambda: node.distrust(os.getpid()),
+        }[damage]()
+        return state
+
+    in_killed_process(node, die)
+    with pytest.raises(CheckpointMissing):
+        Arena(node).open(LABEL)
+    Arena(node).sweep(lambda label: True)
+    assert not node.records() and used_bytes(node) < 100_000
+
+
+def test_a_survivor_notices_other_values_but_not_other_memory(node):
+    def check(arena: Arena) -> None:
+        state = sealed(arena, tensors())
+        assert not arena.has_changed(state) and not arena.has_changed(tensors())
+        for name in ("small", "large"):
+            assert arena.has_changed(state | {name: state[name] + 1})
+            state[name].data[1] += 1
+            assert arena.has_changed(state)
+            sealed(arena, state)
+
+    in_killed_process(node, check)
+
+
+def test_replaced_tensors_do_not_leak(node):
+    def replace(arena: Arena) -> None:
+        for _ in range(10):
+            state = sealed(arena, tensors())
+        assert arena.moved_bytes < 2 * LARGE_BYTES  # they are copied instead
+        for _ in range(10):
+            state = sealed(arena, sealed(arena, tensors()))
+            assert not state["large"].untyped_storage().resizable()
+        assert used_bytes(node) < 1.1 * LARGE_BYTES
+
+    in_killed_process(node, replace)
+
+
+def test_a_script_may_keep_an_array_or_resize_a_storage(node):
+    def use(arena: Arena) -> None:
+        array = (state := tensors())["large"].numpy()
+        sealed(arena, state)["large"][0] = 5
+        assert array[0] == 5
+        state["padded"].untyped_storage().resize_(100_000)
+        assert torch.equal(state["padded"], tensors()["padded"])
+        arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 2
+        with pytest.raises(CheckpointError, match=r"^large .* NumPy"):
+            sealed(arena, state)
+
+    in_killed_process(node, use)
+    assert not node.orphans()
+
+
+def test_memory_that_others_use_does_not_move(node):
+    def share(arena: Arena) -> None:
+        watch_exports()
+        state = {"shared": torch.ones(9000).share_memory_(), "exported": torch.ones(9000)}
+        state["beside"], gradients = torch.ones(2, 9000)
+        imported = torch.from_dlpack(state["exported"])
+        sealed(arena, state)
+        gradients.zero_()
+        assert state["shared"].is_shared() and imported.data_ptr() == state["exported"].data_ptr()
+        assert not arena.has_changed(state)
+
+    in_killed_process(node, share)
+
+
+def test_a_forked_child_has_the_values_of_its_moment(node):
+    def fork(arena: Arena) -> None:
+        large = sealed(arena, tensors())["large"]
+        for value in range(2):
+            gate = os.eventfd(0)
+            if not (pid := os.fork()):
+                os.eventfd_read(gate)
+                large[1] = -1
+                os._exit(int(large[0]))
+            large[0] += 1
+            os.eventfd_write(gate, 1)
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == value and large[1] == 1
+
+    in_killed_process(node, fork)
