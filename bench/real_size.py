@@ -14,7 +14,8 @@ prints a table with these columns:
   bytes that all ranks copy to or from the host in the recovery. Its times are never printed.
 
 The kill comes early, and the job has one node. A longer job with FSDP2 makes its memory checkpoints
-less often, above all on several nodes. So it can repeat far more steps than this benchmark shows.
+less often, above all on several nodes. So a fault that no arena covers can repeat far more steps
+than this benchmark shows.
 
 The factors in brackets compare with torchrun, which has the same settings of `malloc`.
 """
