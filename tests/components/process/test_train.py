@@ -99,7 +99,7 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
         assert spare.of(ev.Persisted)[0].step is None
         agent.start(0, [rank])
         agent.wait_all(ev.WorkerFinished, 0, [rank])
-        agent.tell(ev.Persist(wire.SELF, STEPS, (StateCopy(STEPS),)), rank)
+        agent.tell(ev.Persist(wire.SELF, STEPS, rank.of(ev.WorkerFinished)[0].state_copies), rank)
         agent.wait(lambda: rank.of(ev.Persisted), "a checkpoint")
         assert rank.of(ev.Persisted)[0].step == STEPS
         agent.tell(ev.ScanCheckpoints(wire.SELF), spare)
