@@ -432,6 +432,7 @@ def test_a_practice(make_cluster, layout, kind, evidence):
     faults = ["bad-link:step=30,seconds=12", f"{kind}:rank=1,step=60", "bad-link:rank=0,step=100"]
     cluster = make_cluster(layout, "other", *SHORT_TIMERS, *(f"--inject={its}" for its in faults))
     job, leader = cluster.job, cluster.leader()
+    job.wait_progress(1)  # so far, only one rank may have entered
     by_rank = {min(job.history.ranks_of(its.host.name)[0]): its.host for its in job.agents}
     cluster.settle()
     job.wait_progress(35 - job.history.num_committed)
