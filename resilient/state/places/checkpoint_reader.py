@@ -182,6 +182,8 @@ def read_tensors(
 
 def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
     """Read a tensor from the current position of a file, and return its bytes."""
+    if not tensor.numel():  # its address is 0, at which zlib begins a new checksum
+        return b""
     dense = tensor.contiguous()
     # After `numpy()`, the tensor could never move into an arena.
     content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
