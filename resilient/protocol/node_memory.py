@@ -39,9 +39,9 @@ _SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written par
 _RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
-# each slot. _TO_SEND and _SENT contain numbers of checkpoints.
+# each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
 _PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(8)
-_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _SEND_US, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
+_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
     _ARRAYS + index * MAX_SLOTS for index in range(8)
 )
 
@@ -166,10 +166,12 @@ class NodeMemory:
         start = _HEADER_BYTES + slot * _SLOT_BYTES
         return mmap.mmap(self.fd, num_bytes, access=mmap.ACCESS_COPY, offset=start)
 
-    def read_bytes(self, slot: int, start: int, num_bytes: int) -> bytes:
-        return os.pread(self.fd, num_bytes, _HEADER_BYTES + slot * _SLOT_BYTES + start)
+    def read_into(self, slot: int, start: int, buffer: memoryview) -> None:
+        """Fill a buffer from a slot. Raise OSError if the slot is too short."""
+        if os.preadv(self.fd, [buffer], _HEADER_BYTES + slot * _SLOT_BYTES + start) != len(buffer):
+            raise OSError("the slot is too short")
 
-    def write_bytes(self, slot: int, start: int, data: bytes) -> None:
+    def write_bytes(self, slot: int, start: int, data: memoryview) -> None:
         """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
         end = start + len(data)
         offset = _HEADER_BYTES + slot * _SLOT_BYTES + start
@@ -248,16 +250,13 @@ class NodeMemory:
             if its.generation == self.generation
         ]
 
-    def end_sending(self, checkpoint: MemoryCheckpoint, cost_s: float | None) -> None:
-        """Record the processor time of a transfer, or None if the transfer was abandoned."""
-        self._words[_SEND_US + checkpoint.slot] = -1 if cost_s is None else int(1e6 * cost_s)
+    def end_sending(self, checkpoint: MemoryCheckpoint, *, has_arrived: bool) -> None:
+        """Record that a transfer is complete, or was abandoned."""
+        self._words[_ARRIVED + checkpoint.slot] = checkpoint.number if has_arrived else 0
         self._words[_SENT + checkpoint.slot] = checkpoint.number
 
-    def sending_cost_s(self, checkpoint: MemoryCheckpoint) -> float | None:
-        """Return the processor time of a transfer, or None if the checkpoint has not arrived."""
-        has_ended = self._words[_SENT + checkpoint.slot] == checkpoint.number
-        cost_us = self._words[_SEND_US + checkpoint.slot]
-        return cost_us / 1e6 if has_ended and cost_us >= 0 else None
+    def has_arrived(self, checkpoint: MemoryCheckpoint) -> bool:
+        return self._words[_ARRIVED + checkpoint.slot] == checkpoint.number
 
     def set_whole(self, step: int, *, is_on_peers: bool) -> None:
         """Record that the nodes together have all shards of a step."""

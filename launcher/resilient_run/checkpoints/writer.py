@@ -171,4 +171,4 @@ class WriterProcess:
         for slot in slots:
             self._memory.release(slot)
         for checkpoint in unsent:
-            self._memory.end_sending(checkpoint, None)
+            self._memory.end_sending(checkpoint, has_arrived=False)

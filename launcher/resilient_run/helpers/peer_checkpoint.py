@@ -10,6 +10,10 @@ are erased, because only they know which step is complete on all nodes; see memo
 
 If the receiver has the frozen parameters from an earlier checkpoint, the content comes without
 them.
+
+Both sides pass the content through one small buffer, which stays in the processor's cache for the
+checksum. The receiver does not receive into the slot itself, because a connection that is out of
+date could then still write to it.
 """
 
 from __future__ import annotations
@@ -21,6 +25,8 @@ import time
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+
+import numpy as np
 
 from resilient.host_memory import free_memory_bytes
 from resilient.protocol.node_memory import (
@@ -39,7 +45,8 @@ MAX_SHARE_OF_MEMORY = 0.5
 
 _RETRY_S = 0.02
 _MAX_WORLD_SIZE = 1 << 20
-_CHUNK_BYTES = 1 << 20
+_ROW_WORDS = 1021  # a prime, because faults often repeat at a distance that is a power of two
+_CHUNK_BYTES = 128 * 8 * _ROW_WORDS
 _RECORD = struct.Struct(f"!{len(MemoryCheckpoint._fields)}q")
 _PREFIX = struct.Struct("!2q")  # a `FrozenPrefix`, which follows the record
 _CONTINUE, _HAS_FROZEN, _WAIT, _STORED, _NO_MEMORY = b"c", b"f", b"w", b"s", b"m"
@@ -49,7 +56,7 @@ def send(
     memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
 ) -> str:
     """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
-    deadline_s, began_s = time.monotonic() + TIMEOUT_S, time.thread_time()
+    deadline_s = time.monotonic() + TIMEOUT_S
     while checkpoint in memory.unsent():
         try:
             with connect() as connection:
@@ -61,7 +68,7 @@ def send(
                 time.sleep(_RETRY_S)
                 continue
         if checkpoint in memory.unsent():
-            memory.end_sending(checkpoint, None if problem else time.thread_time() - began_s)
+            memory.end_sending(checkpoint, has_arrived=not problem)
             return problem
     return ""
 
@@ -77,9 +84,9 @@ def _send_once(memory: NodeMemory, checkpoint: MemoryCheckpoint, connection: soc
     if answer not in (_CONTINUE, _HAS_FROZEN):
         return answer == _STORED
     checksum, first = zlib.crc32(record), frozen.num_bytes if answer == _HAS_FROZEN else 0
-    for start, size in _chunks(first, checkpoint.num_bytes):
-        chunk = memory.read_bytes(checkpoint.slot, start, size)
-        checksum = zlib.crc32(chunk, checksum)
+    for start, chunk in _chunks(first, checkpoint.num_bytes):
+        memory.read_into(checkpoint.slot, start, chunk)
+        checksum = _checksum(chunk, checksum)
         connection.sendall(chunk)
     if checkpoint not in memory.unsent():
         raise ConnectionError("a rank may have written to the slot during the transfer")
@@ -138,8 +145,9 @@ class PeerReceiver:
         first = self._take_frozen(pair, slot, frozen, connection, as_owner)
         connection.sendall(_HAS_FROZEN if first else _CONTINUE)
         checksum = zlib.crc32(record)
-        for start, size in _chunks(first, sent.num_bytes):
-            checksum = zlib.crc32(chunk := _read(connection, size), checksum)
+        for start, chunk in _chunks(first, sent.num_bytes):
+            _read_into(connection, chunk)
+            checksum = _checksum(chunk, checksum)
             with as_owner():
                 memory.write_bytes(slot, start, chunk)
         if _read(connection, 4) != checksum.to_bytes(4, "big"):
@@ -162,9 +170,10 @@ class PeerReceiver:
         with as_owner():
             if (first := memory.keep_frozen(slot, frozen)) or memory.frozen(other) != frozen:
                 return first
-        for start, size in _chunks(0, frozen.num_bytes):
+        for start, chunk in _chunks(0, frozen.num_bytes):
             with as_owner():
-                memory.write_bytes(slot, start, memory.read_bytes(other, start, size))
+                memory.read_into(other, start, chunk)
+                memory.write_bytes(slot, start, chunk)
             connection.sendall(_WAIT)
         return frozen.num_bytes if memory.frozen(other) == frozen else 0  # else it was freed
 
@@ -181,16 +190,32 @@ def _unpack(record: bytes) -> tuple[MemoryCheckpoint, FrozenPrefix]:
     return sent, frozen
 
 
-def _chunks(first: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield the start and the size of each chunk of these bytes."""
-    return ((start, min(_CHUNK_BYTES, end - start)) for start in range(first, end, _CHUNK_BYTES))
+def _chunks(first: int, end: int) -> Iterator[tuple[int, memoryview]]:
+    """Yield the start of each chunk of these bytes, and a buffer of its size, which is reused."""
+    buffer = memoryview(bytearray(min(_CHUNK_BYTES, end - first)))
+    return ((start, buffer[: end - start]) for start in range(first, end, _CHUNK_BYTES))
+
+
+def _checksum(chunk: memoryview, before: int) -> int:
+    """Continue a checksum with a chunk.
+
+    A CRC of all bytes would take as long as the rest of the transfer. So the 64-bit words are read
+    as a matrix, and the CRC covers the sums of its rows and of its columns. These sums change if up
+    to three words are wrong, and if words or rows have changed their places, which TCP overlooks.
+    """
+    num_rows = len(chunk) // (8 * _ROW_WORDS)
+    words = np.frombuffer(chunk, np.uint64, num_rows * _ROW_WORDS).reshape(num_rows, _ROW_WORDS)
+    sums = words.sum(0).tobytes() + words.sum(1).tobytes()
+    return zlib.crc32(chunk[words.nbytes :], zlib.crc32(sums, before))
 
 
 def _read(connection: socket.socket, num_bytes: int) -> bytes:
-    parts = []
-    while num_bytes:
-        parts.append(connection.recv(num_bytes))
-        if not parts[-1]:
+    _read_into(connection, buffer := memoryview(bytearray(num_bytes)))
+    return bytes(buffer)
+
+
+def _read_into(connection: socket.socket, buffer: memoryview) -> None:
+    while buffer:
+        if not (num_bytes := connection.recv_into(buffer)):
             raise ConnectionError("that node has closed the connection")
-        num_bytes -= len(parts[-1])
-    return b"".join(parts)
+        buffer = buffer[num_bytes:]

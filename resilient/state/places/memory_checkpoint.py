@@ -8,8 +8,8 @@ the copy to disk.
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own small
 state of exactly these steps. To agree, the ranks exchange their
-`Readiness` at each checkpoint. They compute the interval from the times in these reports, so that
-the checkpoints slow the training down by about 0.5 %.
+`Readiness` at each checkpoint. They compute the interval from the times in these reports; see
+copy_interval.py.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
 same step. The writer process also sends each shard that only one node has to the next node (see
@@ -46,19 +46,13 @@ from resilient.protocol.node_memory import (
 from resilient.state.encoding import decode, encode
 from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.copy_interval import Pace, interval
+from resilient.state.places.copy_interval import MIN_INTERVAL, QUIET_STEPS, Pace, interval
 from resilient.state.places.part_files import PartImage, Piece, read_image, view_of
 from resilient.state.snapshot import ToHost, versions_of
 from resilient.state.threads import start_thread
 
 AUTOMATIC = -1
-"""Stands for the smallest number of steps with which the checkpoints cost SHARE_OF_TIME."""
-
-SHARE_OF_TIME = 0.005
-"""All work of `resilient` should take less than 1 % of the time. The checkpoints get half of it."""
-
-MIN_INTERVAL = 4
-"""The smallest number of steps between two checkpoints, unless the user asks for less."""
+"""Stands for the interval that copy_interval.py chooses."""
 
 MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the checkpoints may use."""
@@ -98,13 +92,16 @@ class Readiness(NamedTuple):
 
     Attributes:
         status: whether the rank could write a checkpoint now.
-        cost_us: what the last checkpoint has cost on this rank.
+        delay_us: the time that the training thread has worked or waited for the last checkpoint.
+        slowdown_us, num_samples: see `Pace`.
         step_us: the time of a step.
         progress: the progress of its shard of the last checkpoint, from _SENDING to _DONE.
     """
 
     status: int
-    cost_us: int
+    delay_us: int
+    slowdown_us: int
+    num_samples: int
     step_us: int
     progress: int
 
@@ -119,7 +116,7 @@ class CopyRole(NamedTuple):
         own, disk: the slots to which the rank copies; see `ShardSlots`.
         used: all slots that its node uses.
         is_needed: a single fault would lose a shard without these checkpoints.
-        has_peers: some node sends a shard to the next one.
+        num_senders: the number of nodes that send a shard to the next one.
         sends: the shard of this rank is sent.
     """
 
@@ -130,8 +127,12 @@ class CopyRole(NamedTuple):
     used: frozenset[int] = frozenset()
     is_sharded: bool = False
     is_needed: bool = False
-    has_peers: bool = False
+    num_senders: int = 0
     sends: bool = False
+
+    @property
+    def has_peers(self) -> bool:
+        return self.num_senders > 0
 
 
 def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -> CopyRole:
@@ -165,8 +166,9 @@ def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -
     for index, other in enumerate(previous):
         if has_peers and holders[other] == 1:
             used.update(slots_of(index).received)
+    senders = {its_node for its_node, other in places if has_peers and holders[other] == 1}
     sends = has_peers and holders[shard] == 1
-    return role._replace(used=frozenset(used), has_peers=has_peers, sends=sends)
+    return role._replace(used=frozenset(used), num_senders=len(senders), sends=sends)
 
 
 class MemoryCheckpoints:
@@ -222,7 +224,10 @@ class MemoryCheckpoints:
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
         self._has_arrived = True  # whether the last checkpoint has reached the next nodes
-        self._sending_s = 0.0  # the processor time for sending the last checkpoint
+        self._is_measured = False  # `pace` measures the last checkpoint
+        self._num_steps_to_arrive = 0  # of the last checkpoint that has ended
+        self._last_delay_s = math.inf  # the largest `delay_us` of the checkpoint before the last
+        self._world_size = 0
 
     # ------------------------------------------------------------ when
 
@@ -260,8 +265,12 @@ class MemoryCheckpoints:
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
         self._pending = self._whole = None
+        if len(places) != self._world_size:  # the shards have another size
+            self.pace, self._world_size = Pace(), len(places)
         self.pace.restart()
-        self._sending_s, self._num_bytes_refused = 0.0, 0
+        # The training waits for the first copy that is needed, so its delay says nothing.
+        self._last_delay_s = 0.0 if role.is_needed else math.inf
+        self._num_steps_to_arrive = self._num_bytes_refused = 0
         self._next = step if self._role.is_needed else step + self._interval
         # The first agreement only finds the memory, so it does not wait for a long interval.
         self._due = min(self._next, step + MIN_INTERVAL) if every else sys.maxsize
@@ -329,10 +338,9 @@ class MemoryCheckpoints:
         last_step, last_s = self._agreed
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
         progress, copy = self._progress(), self._copies.get(self._role.own)
-        cost_s = self.training_thread_s + (copy.waited_s if copy else 0.0)  # this much is certain
-        # Sending goes on for longer than the pace looks, and receiving costs about as much.
-        cost_s = max(cost_s, self.pace.slowdown_s) + 2 * self._sending_s
-        return Readiness(self._status, int(1e6 * cost_s), int(1e6 * step_s), progress)
+        delay_s = self.training_thread_s + (copy.waited_s if copy else 0.0)
+        cost = int(1e6 * delay_s), int(1e6 * self.pace.slowdown_s), self.pace.num_samples
+        return Readiness(self._status, *cost, int(1e6 * step_s), progress)
 
     def _progress(self) -> int:
         """Return the progress of this rank's shard of the last checkpoint."""
@@ -348,9 +356,7 @@ class MemoryCheckpoints:
             return _DONE
         if newest in memory.unsent() and memory.is_writer_alive:
             return _SENDING
-        cost_s = memory.sending_cost_s(newest)
-        self._sending_s = cost_s or 0.0
-        return _NOT_SENT if cost_s is None else _DONE
+        return _DONE if memory.has_arrived(newest) else _NOT_SENT
 
     def agree(self, step: int, reports: Sequence[Readiness], *, is_extra: bool = False) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
@@ -371,8 +377,11 @@ class MemoryCheckpoints:
         begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
         if begins:
             self._pending = self._generation, step
-        if begins and not is_extra:  # the step after an extra one includes an evaluation
-            self.pace.copy_begins(step)
+            # The step after an extra checkpoint includes an evaluation.
+            self._is_measured = self._is_automatic and not is_extra
+            self.pace.copy_begins(is_measured=self._is_measured)
+            if not self._role.is_sharded:  # the optimizer step waits for it, and nothing is sent
+                self.pace.copy_ends(step + 1)
         if is_time and (begins or not self._role.is_needed):
             self._schedule(step, reports)
         # If one rank has no memory, all ranks make no checkpoints in this generation.
@@ -386,16 +395,24 @@ class MemoryCheckpoints:
             return self._next
         if step == self._first_step or (is_late and self._is_strict and self._has_arrived):
             return step
+        if self._pending:
+            # The ranks should learn of the arrival soon, but each agreement is a collective. So
+            # they begin to ask shortly before the copy has taken as long as the last one.
+            age = step - self._pending[1]
+            soon = step + max(3 * self._num_steps_to_arrive // 4 - age, age // 4, 1)
         return soon if is_late else min(soon, self._next)
 
     def _schedule(self, step: int, reports: Sequence[Readiness]) -> None:
         """Choose the step of the next checkpoint."""
         if self._is_automatic and step > self._first_step:
-            cost_s = max(its.cost_us for its in reports) / 1e6
+            # A delay is certain however noisy the steps are, but a single one may be an accident.
+            delay_s = max(its.delay_us for its in reports) / 1e6
+            certain_s, self._last_delay_s = min(delay_s, self._last_delay_s), delay_s
+            # The ranks wait for each other, so all see the same slowdown. The largest of their
+            # results would only be that with the most noise.
+            slowdown_s = max(reports, key=lambda its: its.num_samples).slowdown_us / 1e6
             step_s = max(min(its.step_us for its in reports), 1) / 1e6
-            self._interval = interval(
-                cost_s, step_s, SHARE_OF_TIME, last=self._interval, bounds=(MIN_INTERVAL, 1000)
-            )
+            self._interval = interval(max(certain_s, slowdown_s), step_s, self._role.num_senders)
         self._agreed = (step, time.monotonic())
         self._next = step + self._interval
 
@@ -405,6 +422,10 @@ class MemoryCheckpoints:
         if turn is None or progress == _SENDING:
             return
         self._pending = None
+        self._num_steps_to_arrive = step - turn[1] if progress == _DONE else 0
+        self.pace.copy_ends(step)
+        if self._is_measured and self._role.is_sharded:
+            self._next = max(self._next, step + 1 + QUIET_STEPS)
         if progress != _FAILED:
             self._whole, self._has_arrived = turn, progress == _DONE
             if self._role.pair == 0:

@@ -1,77 +1,58 @@
-"""The interval between memory checkpoints is the shortest one that costs little enough."""
+"""The interval between memory checkpoints follows from what they cost, and from what they save."""
 
 from __future__ import annotations
 
-import itertools
 import random
-from fractions import Fraction
+from statistics import fmean
 
 import pytest
-from hypothesis import strategies as st
 
-from resilient.state.places.copy_interval import Pace, interval
-from tests.support.forms import examples
-
-BOUNDS = (1, 1000)
-
-
-@examples(
-    60,
-    300,
-    st.fractions(0, 100, max_denominator=997),
-    st.fractions(Fraction(1, 997), 10, max_denominator=997),
-    st.sampled_from([1, 2, 5, 10, 100]),
-)
-def test_the_interval_shrinks_to_the_smallest_one_within_the_budget(
-    copy_s: Fraction, step_s: Fraction, percent: int
-) -> None:
-    n = interval(float(copy_s), float(step_s), percent / 100, last=1 << 60, bounds=(1, 1 << 60))
-    assert copy_s <= Fraction(percent, 100) * n * step_s
-    assert n == 1 or copy_s > Fraction(percent, 100) * (n - 1) * step_s
+from resilient.state.places.copy_interval import NODE_MTTF_S, QUIET_STEPS, Pace, interval
+from resilient_run.report.cost_model import goodput
 
 
 @pytest.mark.parametrize(
-    ("copy_s", "last", "bounds", "expected"),
-    [
-        (0.0, 1000, BOUNDS, 1),
-        (500.0, 1000, BOUNDS, 1000),
-        (0.5, 1000, (60, 90), 60),
-        (0.5, 70, (1, 60), 60),
-        (0.5, 50, BOUNDS, 50),
-        (0.51, 50, BOUNDS, 57),  # a tenth more than the 51 that are needed
-        (0.25, 50, BOUNDS, 50),
-        (0.24, 50, BOUNDS, 24),
-    ],
+    ("copy_s", "num_nodes", "expected"), [(0.0, 2, 4), (0.5, 2, 100), (4.0, 0, 800), (9.0, 2, 1000)]
 )
-def test_interval_by_hand(copy_s: float, last: int, bounds: tuple[int, int], expected: int) -> None:
-    assert interval(copy_s, 1.0, 0.01, last=last, bounds=bounds) == expected
+def test_copies_take_their_share_of_the_time(copy_s: float, num_nodes: int, expected: int) -> None:
+    assert interval(copy_s, 1.0, num_nodes) == expected
 
 
-def test_noise_does_not_make_it_jump() -> None:
-    """A fifth more or less, a thousand times: it settles, and costs no more than it may."""
-    for seed in range(50):
-        draw = random.Random(seed)
-        last, seen = 1000, []
-        for _ in range(1000):
-            copy_s = 0.5 * draw.uniform(0.8, 1.2)
-            last = interval(copy_s, 1.0, 0.01, last=last, bounds=BOUNDS)
-            assert copy_s <= 0.01 * last * (1 + 1e-9)
-            seen.append(last)
-        changes = sum(a != b for a, b in itertools.pairwise(seen))
-        assert changes <= 5 and len(set(seen[100:])) <= 2, seen
-        # What is really another cost, is followed, both ways.
-        assert interval(5.0, 1.0, 0.01, last=last, bounds=BOUNDS) >= 500
-        assert interval(0.1, 1.0, 0.01, last=last, bounds=BOUNDS) == 10
+def test_a_large_job_copies_as_often_as_gives_the_most_progress() -> None:
+    best = max(range(4, 1000), key=lambda steps: goodput(NODE_MTTF_S / 1000, 10.0, steps, 4.0))
+    assert interval(4.0, 1.0, 1000) == pytest.approx(best, rel=0.02)
 
 
-@pytest.mark.parametrize(("delay_s", "lag"), [(0.0, 0), (3.0, 0), (3.0, 1)])
+@pytest.mark.parametrize(("delay_s", "lag"), [(0.0, 0), (3.0, 0), (3.0, 5)])
 def test_the_pace_shows_what_a_copy_adds_to_the_steps(delay_s: float, lag: int) -> None:
-    """A GPU shows the delay one step later. One evaluation after a copy does not count."""
+    """The delay may come at any time of the transfer. Single evaluations do not count."""
     pace, now_s = Pace(), 0.0
-    for step in range(50):
+    for step in range(80):
         pace.add(step, now_s)
         pace.add(step, now_s + 0.5)  # an epoch begins
         if step % 8 == 0:
-            pace.copy_begins(step)
-        now_s += 1.0 + delay_s * (step % 8 == lag) + 100.0 * (step == 16)
+            pace.copy_begins(is_measured=True)
+        if step % 8 == 5:
+            pace.copy_ends(step)
+        now_s += 1.0 + delay_s * (step % 8 == lag) + 100.0 * (step in (16, 31))
     assert pace.slowdown_s == delay_s
+
+
+def mean_interval(copy_s: float, seed: int) -> float:
+    """Return the mean interval of a job whose steps take 1 s, with skewed noise of 5 %."""
+    draw, pace, now_s, due, num_copies = random.Random(seed), Pace(), 0.0, QUIET_STEPS, 0
+    for step in range(2000):
+        pace.add(step, now_s)
+        if step == due:
+            pace.copy_begins(is_measured=True)
+            pace.copy_ends(step + 1)
+            due, num_copies = step + interval(pace.slowdown_s, 1.0, 2), num_copies + 1
+            now_s += copy_s
+        now_s += 0.95 + draw.expovariate(20)
+    return 2000 / num_copies
+
+
+def test_noise_neither_makes_a_free_copy_rare_nor_hides_a_cost() -> None:
+    assert fmean(mean_interval(0.0, seed) for seed in range(10)) < 4.2
+    for copy_s in (0.05, 0.3):
+        assert 0.004 < copy_s / fmean(mean_interval(copy_s, seed) for seed in range(10)) < 0.007

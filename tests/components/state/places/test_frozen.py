@@ -116,9 +116,11 @@ def test_a_slot_forgets_them_before_they_are_overwritten_or_freed(memory):
 
 
 def test_they_cross_the_network_once(memory, monkeypatch):
-    job, sizes, read = Tuning(memory), [], peer_checkpoint._read
+    job, sizes, read = Tuning(memory), [], peer_checkpoint._read_into
     job.train()
-    monkeypatch.setattr(peer_checkpoint, "_read", lambda its, n: sizes.append(n) or read(its, n))
+    monkeypatch.setattr(
+        peer_checkpoint, "_read_into", lambda its, to: sizes.append(len(to)) or read(its, to)
+    )
     with contextlib.closing(NodeMemory.create()) as peer:
         receiver = peer_checkpoint.PeerReceiver(peer)
 

@@ -7,7 +7,9 @@ import random
 import signal
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -221,7 +223,8 @@ def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch,
 class Ring:
     """Ranks with one shard each. The test decides when the writer processes send."""
 
-    def __init__(self, nodes: list[int], copy_every: int = AUTOMATIC) -> None:
+    def __init__(self, nodes: list[int], copy_every: int = AUTOMATIC, every: int = 2) -> None:
+        self.every = every
         self.memories = [NodeMemory.create() for _ in set(nodes)]
         self.generation = -1
         self.enter(0, nodes, copy_every)
@@ -241,7 +244,7 @@ class Ring:
             return gathered
 
         for number, rank in enumerate(self.ranks):
-            rank.enter(step, 2, number, places, self.generation, copy_every)
+            rank.enter(step, self.every, number, places, self.generation, copy_every)
         with ThreadPoolExecutor(len(nodes)) as pool:
             list(pool.map(lambda rank: rank.keep_best(gather, None, 0), self.ranks))
         assert not self.step(step) and self.step(step)
@@ -301,10 +304,30 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
     assert ring.step(5) and ring.safe_step() == 2
 
 
+@pytest.mark.parametrize(
+    ("num_steps", "added_s", "expected"), [(1, 0.0, 4), (3, 0.0, 6), (3, 1 / 32, 19)]
+)
+def test_the_interval_follows_from_the_whole_transfer(monkeypatch, num_steps, added_s, expected):
+    """A transfer takes some steps of 1 s, and adds some time to each of them."""
+    now_s, begun = 0.0, [0]
+    clock = SimpleNamespace(monotonic=lambda: now_s, monotonic_ns=time.monotonic_ns)
+    monkeypatch.setattr(memory_checkpoint, "time", clock)
+    ring = Ring([0, 1], every=AUTOMATIC)
+    for step in range(1, 60):
+        now_s += 1.0 + added_s * (step <= begun[-1] + num_steps)
+        if step == begun[-1] + num_steps:
+            ring.send(0, 1)
+        for rank in ring.ranks:
+            rank.pace.add(step, now_s)
+        if ring.ranks[0].is_due(step) and ring.step(step):
+            begun.append(step)
+    assert begun[-1] - begun[-2] == expected, begun
+
+
 def test_the_training_waits_only_once_for_a_node_that_does_not_answer():
     ring = Ring([0, 1], copy_every=2)
     ring.send(0)
-    ring.memories[1].end_sending(*ring.memories[1].unsent(), None)
+    ring.memories[1].end_sending(*ring.memories[1].unsent(), has_arrived=False)
     assert ring.step(2)
     assert not ring.step(4) and not ring.ranks[0].is_due(4)
     ring.send(0, 1)
@@ -334,7 +357,7 @@ def test_shards_are_copied_while_one_of_them_is_written_to_disk():
     assert ring.ranks[0].is_writing_to_disk() and (copied(ring.ranks[0], 1)["a"] == 1).all()
 
 
-@pytest.mark.parametrize("fault", ["damaged", "cut"])
+@pytest.mark.parametrize("fault", ["damaged", "words", "rows", "cut"])
 def test_a_broken_transfer_is_repeated(fault):
     faults = [fault]
 
@@ -343,7 +366,9 @@ def test_a_broken_transfer_is_repeated(fault):
             if len(data) > 1000 and faults:
                 if faults.pop() == "cut":
                     raise ConnectionResetError
-                data = b"?" + data[1:]
+                data, size = bytes(data), 8 * (peer_checkpoint._ROW_WORDS if fault == "rows" else 1)
+                swapped = data[size : 2 * size] + data[:size] + data[2 * size :]
+                data = b"?" + data[1:] if fault == "damaged" else swapped
             super().sendall(data)
 
     ring = Ring([0, 1])
