@@ -296,8 +296,20 @@ def rank_that_is_killed_again_and_again(cluster: Cluster) -> None:
 
 
 def lost_node(cluster: Cluster) -> None:
-    cluster.settle().kill()
-    cluster.job.wait_until(lambda: len(cluster.training) == 2, "the standby node trains")
+    """The copies have used the link of the training, and the status knows what they are worth."""
+    host, job = cluster.settle(), cluster.job
+    step, agent = cluster.wait_at_gate(), job.agent_on(host)
+    ports = hosts.run("ip", "netns", "exec", host.namespace, "ss", "-Hltnp").stdout
+    pids = [pid for _, pid in set(re.findall(r" (10\.[\d.]+):\d+ .*pid=(\d+)", ports))]
+    assert (len(set(pids)) < len(pids)) == cluster.is_sharded, "the agent has a port on both links"
+    assert not agent.said("have not passed through"), job.seen()
+    arrived = r"(?s)memory (\d+), peer \1\b.*if a node is lost: (\d+) steps? back"
+    claim = re.compile(arrived if cluster.is_sharded else "if a node is lost: no step is lost")
+    found = wait_until(lambda: claim.search(status(agent)), "the copies arrive", job.seen)
+    host.kill()
+    job.wait_until(lambda: len(cluster.training) == 2, "the standby node trains")
+    if cluster.is_sharded:  # the ranks may only just have begun to copy the step at the gate
+        assert cluster.first_step in (int(found[1]), step), job.seen()
 
 
 def link_that_is_down(cluster: Cluster) -> None:

@@ -73,6 +73,7 @@ class Options:
     node: str = "localhost"
     machine: str = ""
     machine_file: str = ""
+    rack: str = ""
     held_name: NodeName | None = None
     host: str = "127.0.0.1"
     ports: range | None = None
@@ -137,6 +138,7 @@ class Options:
             ttl_s=self.rendezvous.ttl_s,
             connect_timeout_s=self.rendezvous.connect_timeout_s,
             detects_hangs=not self.limits.is_off,
+            rack=self.rack,
         )
 
 
@@ -330,6 +332,9 @@ TABLE = {
     Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "
            "with etcd, it is the first MASTER_PORT of the ranks."),
     Option("--local-addr HOST", NODE, "The address of this node. It is detected by default."),
+    Option("--rack NAME", NODE, "The rack or the switch of this node. The copies of its state go "
+           "to another rack. Under Slurm, the default is its switch in SLURM_TOPOLOGY_ADDR.",
+           default=""),
     Option("--port-range LOW-HIGH", NODE, "The ports on which this node may listen, for firewalls.",
            read=addresses.parse_port_range),
   ),

@@ -89,6 +89,13 @@ def complete_options(args: Namespace, environ: Mapping[str, str], *, has_nnodes:
         args.rdzv_conf["secret_file"] = str(_secret_file())
 
 
+def switch() -> str:
+    """Return the switches or the block above this node, or "" if Slurm knows no topology."""
+    # The name of the node comes last, and may contain dots. The pattern is "switch.switch.node".
+    depth = os.environ.get("SLURM_TOPOLOGY_ADDR_PATTERN", "").count(".")
+    return ".".join(os.environ.get("SLURM_TOPOLOGY_ADDR", "").split(".")[:depth])
+
+
 def first_host(hosts: str) -> str:
     """Return the first name in a host list of Slurm: "n07" for "n[07-09,12],m1"."""
     return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]

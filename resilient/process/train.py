@@ -700,6 +700,7 @@ class _Worker:
         client.release()  # there is an order, so every rank has left its generation or is dead
         client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
         client.page.enter(start.generation)
+        context.protected.context.node, context.protected.context.rack = start.node, start.rack
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
             context.protected.rank_state.sender = RecordSender(connect)

@@ -55,6 +55,7 @@ class NodeJoined(Message, frozen=True):
         committed_step: the newest step that a worker of the node has reported, even a dead one.
         machine: the machine of the node, with its record.
         serves: the rendezvous runs in the agent of the node.
+        rack: the value of its option --rack.
     """
 
     node: str
@@ -69,6 +70,7 @@ class NodeJoined(Message, frozen=True):
     committed_step: int = 0
     machine: Machine = Machine()
     serves: bool = False
+    rack: str = ""
 
 
 class NodeLeft(Message, frozen=True):

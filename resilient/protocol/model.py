@@ -7,6 +7,7 @@ caller's monotonic clock.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, KeysView
 from enum import Enum
 from functools import cached_property
@@ -520,6 +521,8 @@ class Plan(Struct, frozen=True, dict=True):
             them had too little memory for the recovery.
         renewed: workers that do so because a symptom has come twice; see job/machines.py.
         seed: a number that stays the same in this start of the job, and differs between jobs.
+        racks: a number for each of `nodes`, which is equal for the nodes of one rack. It is empty
+            unless the nodes have named several racks.
     """
 
     generation: int
@@ -534,6 +537,7 @@ class Plan(Struct, frozen=True, dict=True):
     in_new_processes: bool = False
     renewed: tuple[Worker, ...] = ()
     seed: int = 0
+    racks: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:
@@ -542,6 +546,8 @@ class Plan(Struct, frozen=True, dict=True):
             raise ValueError("the mesh does not fit the number of ranks")
         if not all(0 <= rank < self.world_size for _, rank in self.donors):
             raise ValueError("a donor for a rank that does not exist")
+        if self.racks and len(self.racks) != self.num_nodes:
+            raise ValueError("the racks do not fit the number of nodes")
 
     @cached_property
     def world_size(self) -> int:
@@ -561,6 +567,29 @@ class Plan(Struct, frozen=True, dict=True):
     @property
     def num_nodes(self) -> int:
         return len(self._by_node)
+
+    @cached_property
+    def rack_of(self) -> dict[str, int]:
+        """The rack of each node. Without `racks`, each node counts as a rack of its own."""
+        return dict(zip(self.nodes, self.racks or range(self.num_nodes), strict=True))
+
+    @cached_property
+    def ring(self) -> tuple[str, ...]:
+        """The nodes in the order in which each keeps the copies of the one before it.
+
+        The racks fill every second place, the largest one first, and then the places in between. So
+        neighbours share a rack only if this rack has more than half of the nodes.
+        """
+        ring, rack_of, sizes = list(self.nodes), self.rack_of, Counter(self.racks)
+        if self.racks:
+            by_rack = sorted(ring, key=lambda node: (-sizes[rack_of[node]], rack_of[node]))
+            half = (len(ring) + 1) // 2
+            ring[::2], ring[1::2] = by_rack[:half], by_rack[half:]
+        return tuple(ring)
+
+    def next_node(self, node: str) -> str:
+        """Return the node that keeps the peer checkpoints and the peer pages of this one."""
+        return self.ring[(self.ring.index(node) + 1) % self.num_nodes]
 
     def members_on(self, node: str) -> list[Member]:
         """Return the members on that node, in the order of their ranks."""

@@ -40,7 +40,7 @@ _RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in plac
 
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
 # each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
-_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _WHOLE, _WHOLE_ON_PEERS, _ARRAYS = range(8)
+_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _ARRAYS = range(7)
 _SUBMITTED, _RESERVED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
     _ARRAYS + index * MAX_SLOTS for index in range(8)
 )
@@ -232,7 +232,7 @@ class NodeMemory:
     def enter(self, generation: int) -> None:
         """Begin a generation. The agent calls this before any rank enters it."""
         self._words[_GENERATION] = generation
-        self.set_whole(-1, is_on_peers=False)
+        self._words[_STALLED_NS] = 0
 
     def request_sending(self, checkpoint: MemoryCheckpoint) -> None:
         """Have the writer process send a checkpoint to the next node, once it is complete."""
@@ -258,15 +258,13 @@ class NodeMemory:
     def has_arrived(self, checkpoint: MemoryCheckpoint) -> bool:
         return self._words[_ARRIVED + checkpoint.slot] == checkpoint.number
 
-    def set_whole(self, step: int, *, is_on_peers: bool) -> None:
-        """Record that the nodes together have all shards of a step."""
-        self._words[_WHOLE] = step + 1
-        self._words[_WHOLE_ON_PEERS] = step + 1 if is_on_peers else 0
+    def note_stall(self) -> None:
+        """Record that a connection to the next node has not delivered in this generation."""
+        self._words[_STALLED_NS] = time.monotonic_ns()
 
-    def whole_steps(self) -> dict[str, int]:
-        """Return the step that `set_whole` has recorded, by place ("memory" and "peer")."""
-        words = {"memory": self._words[_WHOLE], "peer": self._words[_WHOLE_ON_PEERS]}
-        return {place: word - 1 for place, word in words.items() if word}
+    def has_stalled(self, within_s: float) -> bool:
+        stalled_ns = self._words[_STALLED_NS]
+        return stalled_ns != 0 and time.monotonic_ns() - stalled_ns < 1e9 * within_s
 
     # ------------------------------------------------------------ the writer process
 

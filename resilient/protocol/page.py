@@ -50,7 +50,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _NUM_SHARDS = range(19, 21)
+_IS_ONCE, _SHARD, _NUM_SHARDS = range(19, 22)
 
 # Index of the first record. A record has four words: sequence number, step, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 4
@@ -103,6 +103,7 @@ class Reading:
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
         is_once: the worker is in a section that does not run again after a fault.
+        shard: the part of the state that the worker has.
         num_shards: the number of different parts of the state; 0 before it is protected.
     """
 
@@ -120,6 +121,7 @@ class Reading:
     total_steps: int
     loss: float | None
     is_once: bool
+    shard: int
     num_shards: int
 
     @property
@@ -194,8 +196,8 @@ class Page:
     def set_once(self, is_once: bool) -> None:
         self._words[_IS_ONCE] = is_once
 
-    def set_num_shards(self, num_shards: int) -> None:
-        self._words[_NUM_SHARDS] = num_shards
+    def set_shard(self, shard: int, num_shards: int) -> None:
+        self._words[_SHARD], self._words[_NUM_SHARDS] = shard, num_shards
 
     def set_loss(self, loss: float | None) -> None:
         bits = struct.pack("d", math.nan if loss is None else loss)
@@ -301,6 +303,7 @@ class Page:
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
             is_once=bool(words[_IS_ONCE]),
+            shard=words[_SHARD],
             num_shards=words[_NUM_SHARDS],
         )
 

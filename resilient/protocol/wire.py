@@ -109,6 +109,7 @@ class Start(Message, frozen=True):
             process.
         has_next_node: another node of the generation keeps a peer page for this rank.
         seed: see `Plan`.
+        node, rack: the position of this node in `Plan.ring`, and the number of its rack.
     """
 
     generation: int
@@ -126,6 +127,8 @@ class Start(Message, frozen=True):
     in_new_process: bool = False
     has_next_node: bool = False
     seed: int = 0
+    node: int = 0
+    rack: int = 0
 
 
 class NextNode(Message, frozen=True):

@@ -35,7 +35,7 @@ from resilient.protocol.model import (
     WaitKind,
 )
 from resilient_run import slurm
-from resilient_run.agent import backends, init_reaper
+from resilient_run.agent import backends, copy_survey, init_reaper, next_node
 from resilient_run.agent.drain_requests import DrainRequests
 from resilient_run.agent.health import Health
 from resilient_run.agent.leading import Leading
@@ -53,7 +53,7 @@ from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import exit_code
-from resilient_run.network import names, peers
+from resilient_run.network import addresses, names, peers
 from resilient_run.options import Options
 from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
@@ -61,7 +61,7 @@ from resilient_run.output.status import StatusServer
 from resilient_run.output.web import Web
 from resilient_run.rendezvous.tcp.client import ServedRendezvous
 from resilient_run.rendezvous.tcp.handshake import job_key
-from resilient_run.report.copies import setbacks
+from resilient_run.report.copies import NodeCopies
 from resilient_run.report.text import fault_text, place_text
 from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers import environment
@@ -101,7 +101,6 @@ class Agent:
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         self.drains = DrainRequests(self.logs.run_directory, options.node, self._ask_leader)
-        self.web = Web(options, self.journal.path, self.describe, self.console.say)
         self.pool = WorkerPool(
             options,
             zygote,
@@ -142,8 +141,30 @@ class Agent:
         self.has_seen_end = self.was_stopped = False
         self.leading: Leading | None = None
         self.meeting: RendezvousSession | None = None
+        self.survey = copy_survey.CopySurvey(
+            self.logs.run_directory,
+            self.pool,
+            lambda: self.state.plans.published,
+            self._ask_for_copies,
+            lambda: self.copies.stored_step,
+        )
+        self.web = Web(
+            options, self.journal.path, self.describe, self.console.say, self.survey.recent
+        )
+        self.links: next_node.CopyLinks = next_node.CopyLinks(
+            self.pool.memory,
+            self._hello,
+            self._key,
+            self.console.say,
+            host=self._address_of_training,
+            listen=lambda host: self.listener.start(host, options.ports),
+        )
         self.listener = peers.Listener(
-            self._hello, self._key, self.console.say, self._receive_from_previous_node
+            self._hello,
+            self._key,
+            self.console.say,
+            self._receive_from_previous_node,
+            {copy_survey.QUESTION: self.survey.own, next_node.QUESTION: self.links.own_address},
         )
         self.peers = peers.Peers(
             self._hello,
@@ -198,6 +219,7 @@ class Agent:
         init_reaper.reap_if_first(loop, self.zygote.pid)
         await self.web.start()
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
+        self.survey.start(loop)
         self.drains.start(loop)
         script = os.path.basename(self.options.launch.target)
         self.journal.begin(self.options.config, self._start_s, time.time(), script)
@@ -229,6 +251,7 @@ class Agent:
             self.health.stop()
             await self._leave()
             self.status.close(loop)
+            self.survey.close(loop)
             self.drains.close(loop)
             await self.web.end()
             if self._wake is not None:
@@ -620,18 +643,22 @@ class Agent:
             self.pool.peer_pages.receive(hello.rank, fd)
 
     async def _connect_to_next_node(self, rank: int | None) -> peers.Connection | None:
-        """Open a connection to the node with the next GROUP_RANK. rank: see `AgentHello`."""
+        """Open a connection to the next node of the ring. rank: see `AgentHello`."""
         plan, own = self.pool.plan, self.options.node
         if plan is None or self.meeting is None or own not in plan.nodes:
             return None
-        nodes = list(plan.nodes)
-        other = self.meeting.addresses.get(nodes[(nodes.index(own) + 1) % len(nodes)])
-        if other is None:
+        other = self.meeting.addresses.get(plan.next_node(own))
+        return None if other is None else await self.links.connect(other, rank)
+
+    def _address_of_training(self) -> str:
+        variables = {**os.environ, **self.pool.network_variables}
+        return addresses.address_of_training(variables, self.options.interface)
+
+    async def _ask_for_copies(self, name: str) -> NodeCopies | None:
+        if self.meeting is None or (other := self.meeting.addresses.get(name)) is None:
             return None
-        hello = peers.AgentHello(own, self.state.lease.incarnation, sends_state=True, rank=rank)
-        key = self._key()
-        answer = await peers.dial(other.node, other.address, hello, key, peers.DIAL_TIMEOUT_S)
-        return answer if isinstance(answer, peers.Connection) else None
+        question, timeout_s = copy_survey.QUESTION, copy_survey.TIMEOUT_S
+        return await peers.ask(other, self._hello(), self._key(), question, NodeCopies, timeout_s)
 
     def _on_nodes_changed(self) -> None:
         assert self.meeting is not None
@@ -691,11 +718,6 @@ class Agent:
         phase = self._phase()
         if phase == Phase.FORMING.value and "training" in pool["states"].values():
             phase = Phase.RUNNING.value  # an unmodified script stays in the phase FORMING
-        if copies := self.pool.newest_copies():
-            copies["bucket"] = self.copies.stored_step
-            step = max(pool["steps"].values(), default=0)
-            texts = setbacks(step, copies, pool["world_size"], pool["num_shards"])
-            pool.update(copies=copies, setbacks=texts)
         return {
             "phase": phase,
             "leads": self.leading is not None,

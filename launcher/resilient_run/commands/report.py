@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 import psutil
@@ -23,6 +24,7 @@ import psutil
 from resilient.errors import ConfigError
 from resilient.stderr import one_line, printable
 from resilient_run.report.as_json import summary_to_json
+from resilient_run.report.copies import JobCopies
 from resilient_run.report.journal import (
     FILE_NAME,
     MAX_LINE_BYTES,
@@ -40,7 +42,11 @@ from resilient_run.report.text import counted, summary_text
 
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0
+COPIES_SOCKET = "copies.sock"
+COPIES_TIMEOUT_S = 8.0  # the agent first waits for the other nodes
 MAX_STATUS_BYTES = 16 * 2**20
+
+_T = TypeVar("_T")
 
 
 class _AgentWait(msgspec.Struct):
@@ -64,8 +70,6 @@ class _AgentStatus(msgspec.Struct):
     last_step_s: dict[int, float | None]
     mesh: str = ""
     wait: _AgentWait | None = None
-    copies: dict[str, int | None] = {}
-    setbacks: dict[str, str] = {}
     standby: dict[str, str] = {}
 
 
@@ -133,23 +137,36 @@ def _status(arguments: argparse.Namespace) -> int:
 
 def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> None:
     """Print the report. For a running job, add its copies and what each fault would cost."""
-    journal, lines = summary.journal, []
+    journal = summary.journal
+    found = JobCopies()
+    if now is not None and not summary.outcome:
+        found = _read(journal.path, COPIES_SOCKET, JobCopies, COPIES_TIMEOUT_S) or found
+    lines = _copies_lines(found)
     if _has_only_followed(journal):
-        print("this node has not led the job: the log directory of the leader has the report")
+        lines.append(
+            "this node has not led the job: the log directory of the leader has the report"
+        )
+        print(printable("\n".join(lines)))
         return
     if now is not None:
         summary = summarize(journal, journal.header.now_s + now.since_s)
         # The journal has only the steps after which something has happened.
         summary = replace(summary, num_steps=max([summary.num_steps, *now.steps.values()]))
-        if now.copies and not summary.outcome:
+        if found.copies:
             # The agent knows newer copies than the journal.
             summary = replace(summary, persisted_step=None, bucket_step=None)
-            copies = [f"{place} {step}" for place, step in now.copies.items() if step is not None]
-            lines.append(f"newest step in each copy: {', '.join(copies) or 'none'}")
-            lines += [f"  if {fault}: {text}" for fault, text in now.setbacks.items()]
     print(printable("\n".join([summary_text(summary), *lines])))
     if journal.path != logdir:  # the newest journal in this directory
         print(f"journal: {journal.path}")
+
+
+def _copies_lines(found: JobCopies) -> list[str]:
+    if found.silent:
+        more = f" and {len(found.silent) - 1} more" if found.silent[1:] else ""
+        return [f"the copies are not known: no answer from node {found.silent[0]}{more}"]
+    steps = ", ".join(f"{place} {step}" for place, step in found.copies.items())
+    lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
+    return [f"newest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
 
 
 def _has_only_followed(journal: Journal) -> bool:
@@ -245,9 +262,14 @@ def connect(directory: str, name: str, timeout_s: float | None) -> Iterator[sock
 
 def _ask(journal: str) -> _AgentStatus | None:
     """Ask the agent that writes this journal for the state of the job. None: no agent answers."""
-    deadline_s = time.monotonic() + STATUS_TIMEOUT_S
+    return _read(journal, STATUS_SOCKET, _AgentStatus, STATUS_TIMEOUT_S)
+
+
+def _read(journal: str, name: str, kind: type[_T], timeout_s: float) -> _T | None:
+    """Return the answer on a socket beside this journal, or None."""
+    deadline_s = time.monotonic() + timeout_s
     try:
-        with connect(os.path.dirname(journal) or ".", STATUS_SOCKET, STATUS_TIMEOUT_S) as client:
+        with connect(os.path.dirname(journal) or ".", name, timeout_s) as client:
             received = b""
             while len(received) < MAX_STATUS_BYTES:
                 client.settimeout(max(deadline_s - time.monotonic(), 0))  # 0: it does not wait
@@ -255,6 +277,6 @@ def _ask(journal: str) -> _AgentStatus | None:
                 if not chunk:
                     break
                 received += chunk
-        return msgspec.json.decode(received, type=_AgentStatus)
+        return msgspec.json.decode(received, type=kind)
     except (OSError, msgspec.DecodeError, *UNREADABLE):
         return None

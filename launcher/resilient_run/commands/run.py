@@ -233,6 +233,7 @@ def _make_options(args: argparse.Namespace) -> Options:
     if not args.log_line_prefix_template:
         args.log_line_prefix_template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
     args.machine_file = _machine_file(args)
+    args.rack = args.rack or slurm.switch()
     return Options(
         **{one.name: getattr(args, one.name) for one in fields(Options) if one.name in args},
         launch=launch,

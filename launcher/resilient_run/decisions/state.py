@@ -196,6 +196,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             the nodes that have trained with it. It is empty if this fault does not count.
         faulty_ranks: ranks whose faults have followed them to another node. They count for no node.
         machines: the machine of each node, with the record that it had when it first joined.
+        racks: the rack of each node that has named one.
         unproven: nodes with an excluded slot, or that have failed a health check. Their machines
             are listed when the job has committed a later step without them.
         num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
@@ -246,6 +247,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     last_counted: tuple[str, ...] = ()
     faulty_ranks: frozenset[int] = frozenset()
     machines: Mapping[str, Machine] = {}
+    racks: Mapping[str, str] = {}
     unproven: Mapping[str, Finding] = {}
     num_asked_ranks: int = 1
     next_number: int = 0

@@ -1,8 +1,8 @@
 """Sends memory checkpoints to the memory of another node, so that they survive their own node.
 
-This code runs in the writer processes. The nodes of a generation form a ring, and each node sends
-to the next one. So a shard is lost only if two neighbours fail at the same time. The agents open
-and authenticate one connection for each checkpoint, and pass it to their writer processes.
+This code runs in the writer processes. Each node sends to the next one in `Plan.ring`. So a shard
+is lost only if two neighbours fail at the same time. The agents open and authenticate a connection
+for each checkpoint, and pass it to their writer processes; see agent/next_node.py.
 
 The sender sends the record, the content and a checksum. The receiver confirms the record and the
 checksum with one byte each. The receiver only fills empty slots. The ranks decide which checkpoints
@@ -18,6 +18,7 @@ date could then still write to it.
 
 from __future__ import annotations
 
+import math
 import socket
 import struct
 import threading
@@ -39,7 +40,8 @@ from resilient.protocol.node_memory import (
 )
 
 TIMEOUT_S = 10.0
-"""A transfer fails after this time without progress. Retries also end after this time."""
+"""A transfer fails after this time without progress.
+Retries end as long after the first failure."""
 MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the received shards of one step may take."""
 
@@ -56,7 +58,7 @@ def send(
     memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
 ) -> str:
     """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
-    deadline_s = time.monotonic() + TIMEOUT_S
+    began_s, deadline_s = time.monotonic(), math.inf
     while checkpoint in memory.unsent():
         try:
             with connect() as connection:
@@ -64,6 +66,9 @@ def send(
             problem = "" if has_arrived else "that node has too little free memory"
         except OSError as error:
             problem = str(error) or type(error).__name__
+            if time.monotonic() > began_s + TIMEOUT_S / 2:
+                memory.note_stall()  # the agent then chooses another interface
+            deadline_s = min(deadline_s, time.monotonic() + TIMEOUT_S)
             if time.monotonic() < deadline_s:
                 time.sleep(_RETRY_S)
                 continue

@@ -12,7 +12,7 @@ import errno
 import ipaddress
 import resource
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import psutil
 
@@ -115,6 +115,24 @@ def interface_of_nccl(setting: str) -> str:
         if allows(setting, name) and any(map(is_reachable, known)):
             return name
     return ""
+
+
+def address_of_training(variables: Mapping[str, str], own_interface: str) -> str:
+    """Return the address of an interface that the training uses instead of the node's own, or "".
+
+    Args:
+        variables: the environment of a rank. NCCL comes first, because it has the faster link.
+    """
+    of_nccl = interface_of_nccl(variables.get("NCCL_SOCKET_IFNAME", ""))
+    by_interface = psutil.net_if_addrs()
+    found = (
+        its.address
+        for name in (of_nccl, *variables.get("GLOO_SOCKET_IFNAME", "").split(","))
+        if name != own_interface
+        for its in by_interface.get(name, ())
+        if its.family in (socket.AF_INET, socket.AF_INET6)
+    )
+    return next(filter(is_reachable, found), "")
 
 
 # ---------------------------------------------------------------- ports

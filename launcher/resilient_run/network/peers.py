@@ -11,7 +11,8 @@ connection begins with the handshake of rendezvous/tcp/handshake.py, because an 
 tells nothing about itself or the job to a program that is not part of the job.
 
 A connection for a peer checkpoint begins in the same way. Then both agents pass it to their writer
-processes. So does one for a peer page, which the sending agent passes to the rank.
+processes. So does one for a peer page, which the sending agent passes to the rank. An agent
+can also `ask` another one a question, whose answer ends the connection.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from __future__ import annotations
 import asyncio
 import hmac
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import cast
+from typing import TypeVar, cast
 
 import msgspec
 
@@ -48,8 +49,11 @@ FORGET_S = 60.0
 FIRST_PAUSE_S = 0.005
 """Seconds between the first two attempts to connect again."""
 MAX_HELLO_BYTES = 4096
+MAX_ANSWER_BYTES = 1 << 20
 PURPOSE = "agent"
 """The kind of port, for the key of the handshake."""
+
+_T = TypeVar("_T")
 
 
 class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
@@ -58,12 +62,14 @@ class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
     incarnation: the newest one that the agent knows of itself. None: it is not registered yet.
     sends_state: state follows instead of pings.
     rank: this state is for the peer page of this rank. None: it is a peer checkpoint.
+    question: the other agent should answer this instead of pings; see `ask`.
     """
 
     node: str
     incarnation: int | None = None
     sends_state: bool = False
     rank: int | None = None
+    question: str = ""
 
 
 def _key_for(key: bytes, node: str) -> bytes:
@@ -76,27 +82,28 @@ def _key_for(key: bytes, node: str) -> bytes:
 
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(AgentHello).decode
 
 
-async def _send(writer: asyncio.StreamWriter, hello: AgentHello) -> None:
-    data = _encode(hello)
+async def _send(writer: asyncio.StreamWriter, message: object) -> None:
+    data = _encode(message)
     writer.write(len(data).to_bytes(4, "big") + data)
     await writer.drain()
 
 
-async def _receive(reader: asyncio.StreamReader) -> AgentHello:
-    """Return the other agent's hello.
+async def _receive(
+    reader: asyncio.StreamReader, kind: type[_T], max_bytes: int = MAX_HELLO_BYTES
+) -> _T:
+    """Return the next message of the other agent.
 
     Raises:
-        ValueError: the message is not a hello.
+        ValueError: the message is not of this kind.
         IncompleteReadError: the connection has ended.
     """
     size = int.from_bytes(await reader.readexactly(4), "big")
-    if size > MAX_HELLO_BYTES:
+    if size > max_bytes:
         raise ValueError("not an agent")
     try:
-        return _decode(await reader.readexactly(size))
+        return msgspec.msgpack.decode(await reader.readexactly(size), type=kind)
     except msgspec.MsgspecError as error:
         raise ValueError(f"not an agent: {error}") from None
 
@@ -114,6 +121,7 @@ class Listener:
         say: prints one line for the user.
         receive: takes the hello and the file descriptor of a connection for state, and duplicates
             the descriptor.
+        answers: a function for each question.
     """
 
     def __init__(
@@ -122,22 +130,23 @@ class Listener:
         key: Callable[[], bytes],
         say: Callable[[str], None] = lambda text: None,
         receive: Callable[[AgentHello, int], None] = lambda hello, fd: None,
+        answers: Mapping[str, Callable[[], Awaitable[object]]] = {},
     ) -> None:
-        self._receive = receive
+        self._receive, self._answers = receive, answers
         self._me, self._key = me, key
         self._limiter = ConnectionLimiter(say)
-        self._server: asyncio.Server | None = None
+        self._servers: list[asyncio.Server] = []
         self._open: set[asyncio.StreamWriter] = set()
 
     async def start(self, host: str, ports: range | None = None) -> str:
-        """Start to listen, and return the address as "host:port".
+        """Start to listen on one more address, and return it as "host:port".
 
         Raises:
             ConfigError: no port is free.
         """
         allow_many_files()
         sock = listen(host, ports)
-        self._server = await self._limiter.open(self._serve, sock=sock)
+        self._servers.append(await self._limiter.open(self._serve, sock=sock))
         return join_host_port(host, sock.getsockname()[1])
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -163,18 +172,20 @@ class Listener:
         """Exchange hellos if the other end belongs to the job. Return whether pings follow."""
         if not await accept_from_job(reader, writer, _key_for(self._key(), self._me().node)):
             return False
-        hello = await _receive(reader)
+        hello = await _receive(reader, AgentHello)
         if hello.sends_state:
             # The sender waits for the hello below, so the agent has not consumed any byte of the
             # state yet.
             cast(asyncio.Transport, writer.transport).pause_reading()
             self._receive(hello, writer.get_extra_info("socket").fileno())
         await _send(writer, self._me())
-        return not hello.sends_state
+        if answer := self._answers.get(hello.question):
+            await _send(writer, await answer())
+        return not (hello.sends_state or hello.question)
 
     def close(self) -> None:
-        if self._server is not None:
-            self._server.close()
+        for server in self._servers:
+            server.close()
         for writer in list(self._open):
             writer.transport.abort()
 
@@ -377,7 +388,7 @@ async def dial(
         _no_delay(writer)
         await connect_to_job(reader, writer, _key_for(key, node))
         await _send(writer, me)
-        return Connection(reader, writer, await _receive(reader))
+        return Connection(reader, writer, await _receive(reader, AgentHello))
 
     try:
         answer = await within(timeout_s, attempt())
@@ -389,6 +400,22 @@ async def dial(
         if writer is not None and not isinstance(answer, Connection):
             writer.transport.abort()
     return answer
+
+
+async def ask(
+    other: NodeArrived, me: AgentHello, key: bytes, question: str, kind: type[_T], timeout_s: float
+) -> _T | None:
+    """Return the answer of another agent to a question, or None if it gives none of this kind."""
+    hello = msgspec.structs.replace(me, question=question)
+    connection = await dial(other.node, other.address, hello, key, timeout_s)
+    if not isinstance(connection, Connection):
+        return None
+    try:
+        return await within(timeout_s, _receive(connection.reader, kind, MAX_ANSWER_BYTES))
+    except (OSError, ValueError, EOFError, asyncio.TimeoutError):
+        return None
+    finally:
+        connection.close()
 
 
 async def reaches(

@@ -50,6 +50,7 @@ class Web:
         journal: the path of the job's journal.
         describe: returns what this node's ranks do now.
         say: writes one line for people.
+        copies: returns the `JobCopies` for the page.
     """
 
     def __init__(
@@ -58,8 +59,9 @@ class Web:
         journal: str,
         describe: Callable[[], dict[str, Any]],
         say: Callable[[str], None],
+        copies: Callable[[], dict[str, Any]] = dict,
     ) -> None:
-        self._options, self._describe, self._say = options, describe, say
+        self._options, self._describe, self._say, self._copies = options, describe, say, copies
         self._follower, self._timer = Follower(journal), StepTimer()
         self._summary: Summary | None = None
         self._past = msgspec.Raw(b"null")  # what the page shows of the past, encoded
@@ -162,7 +164,7 @@ class Web:
 
     def _job(self) -> tuple[str, bytes]:
         self._asked_s = time.monotonic()
-        now = self._describe()
+        now = self._describe() | self._copies()
         now["step_s"] = self._timer.step_s(now)
         data = {"node": self._options.node, "now": now, "past": self._past}
         return "application/json", msgspec.json.encode(data)

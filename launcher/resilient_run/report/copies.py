@@ -1,49 +1,135 @@
-"""Says how far each kind of fault would set a running job back, given its copies of the state."""
+"""Says how far each kind of fault would set a running job back, given its copies of the state.
+
+The nodes report their copies at slightly different times, so their steps need not match. But the
+ranks keep a step until the next one is whole. So the job can continue from the oldest step among
+the newest copies of its shards.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
+from msgspec import Struct
+
+from resilient.protocol.model import Plan, SourceName, StateCopy
 from resilient_run.report.text import counted
 
-_ONE_RANK, _ALL_RANKS = "a rank dies", "all ranks die"
-_SURVIVORS = {
-    _ONE_RANK: ("memory", "disk", "bucket"),
-    _ALL_RANKS: ("memory", "disk", "bucket"),
-    "a node is lost": ("peer", "disk", "bucket"),
-    "all nodes are lost": ("disk", "bucket"),
-    "the disk is lost, too": ("bucket",),
-}
-"""The places whose copies survive each fault. The place that is fastest to read comes first."""
 
+class NodeCopies(Struct, frozen=True):
+    """The copies of the state that one node has.
 
-def setbacks(
-    step: int, copies: Mapping[str, int | None], world_size: int, num_shards: int
-) -> dict[str, str]:
-    """Return a text for each kind of fault, which says how many steps would be lost.
-
-    Args:
-        step: the number of committed steps.
-        copies: the newest step in each place, or None if the place has no copy.
-        num_shards: the number of different parts of the state; 0 if it is not known yet.
+    Attributes:
+        labels: of its ranks, of its sealed arenas, and of its memory checkpoints.
+        disk_step, bucket_step: the newest step that it knows to be there, or 0.
+        has_unsealed: one of its arenas has no seal at the moment.
     """
-    texts = {}
-    for fault, places in _SURVIVORS.items():
-        if fault == _ONE_RANK and (world_size == 1 or not num_shards):
-            continue
-        if fault == _ONE_RANK and num_shards < world_size and world_size % num_shards == 0:
-            texts[fault] = "no step is lost"  # each part has a replica
-            continue
-        # An arena has only the newest step. A rank may have committed one since it was read.
-        if fault in (_ONE_RANK, _ALL_RANKS) and (copies.get("arena") or -2) >= step - 1:
-            texts[fault] = "no step is lost, except during the optimizer step"
-            continue
-        if "peer" in places and "peer" not in copies:
-            continue
-        left = {place: held for place in places if (held := copies.get(place)) is not None}
-        if not left:
-            texts[fault] = "all steps are lost"
-            break  # the same holds for the worse faults
-        place = max(left, key=left.__getitem__)
-        texts[fault] = f"{counted(max(step - left[place], 0), 'step')} back ({place})"
-    return texts
+
+    generation: int
+    labels: list[StateCopy]
+    disk_step: int = 0
+    has_unsealed: bool = False
+    bucket_step: int = 0
+
+
+class JobCopies(Struct, frozen=True):
+    """The copies of the whole job.
+
+    Attributes:
+        copies: the newest step in each place that has all shards.
+        setbacks: a text for each kind of fault, which says how many steps its worst case loses.
+        silent: the nodes that have not answered. If there are any, nothing else is known.
+    """
+
+    copies: dict[str, int] = {}
+    setbacks: dict[str, str] = {}
+    silent: list[str] = []
+
+
+class _Held(NamedTuple):
+    number: int
+    node: str
+    label: StateCopy
+
+
+_Victim = Callable[[_Held], Hashable]
+"""Returns the rank, node or rack with which a copy is lost. None: the copy survives the fault."""
+
+
+def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopies:
+    """Return what follows from the answers of the nodes of a generation."""
+    known = {
+        node: its for node, its in answers.items() if its and its.generation == plan.generation
+    }
+    if silent := [node for node in plan.nodes if node not in known]:
+        return JobCopies(silent=silent)
+    live, arenas, memory = _in(known, "live"), _in(known, "arena"), _in(known, "memory")
+    stored = {
+        "disk": max(its.disk_step for its in known.values()) or -1,
+        "bucket": max(its.bucket_step for its in known.values()) or -1,
+    }
+    is_sharded = any(its.label.num_shards > 1 for its in memory)
+    steps = {"arena": _step_left(arenas), "memory": _step_left(memory)}
+    steps["peer"] = _step_left(memory, lambda its: its.node) if is_sharded else -1
+    copies = {place: step for place, step in (steps | stored).items() if step >= 0}
+    if len(live) < plan.world_size:  # the job starts, or recovers
+        return JobCopies(copies)
+    return JobCopies(copies, _setbacks(plan, live, arenas, memory, stored))
+
+
+def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:
+    """Return the copies that the nodes have in one place."""
+    pairs = enumerate((node, label) for node, its in nodes.items() for label in its.labels)
+    return [_Held(number, node, label) for number, (node, label) in pairs if label.source == source]
+
+
+def _setbacks(
+    plan: Plan, live: list[_Held], arenas: list[_Held], memory: list[_Held], stored: dict[str, int]
+) -> dict[str, str]:
+    step, setbacks = max(its.label.step for its in live), {}
+    sealed = [its for its in arenas if its.label.generation == plan.generation]
+    for fault, place, victim in _faults(plan):
+        if _step_left(live, victim) >= 0:
+            setbacks[fault] = "no step is lost"
+        elif _step_left(sealed, victim) >= 0:  # a restore needs the seals of the survivors, too
+            setbacks[fault] = "no step is lost, except during the optimizer step"
+        else:
+            setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})
+    setbacks["all nodes are lost"] = _setback(step, stored)
+    if max(stored.values()) >= 0:
+        setbacks["the disk is lost, too"] = _setback(step, {"bucket": stored["bucket"]})
+    return setbacks
+
+
+def _faults(plan: Plan) -> Iterator[tuple[str, str, _Victim]]:
+    """Yield the faults that leave some memory, each with the name of the checkpoints there."""
+    if plan.world_size > 1:
+        yield "a rank dies", "memory", lambda its: its.number if its.label.is_live else None
+    yield "all ranks die", "memory", lambda its: "all" if its.label.is_live else None
+    if plan.num_nodes > 1:
+        yield "a node is lost", "peer", lambda its: its.node
+    if plan.racks:
+        yield "a rack is lost", "peer", lambda its: plan.rack_of[its.node]
+
+
+def _step_left(held: Sequence[_Held], victim: _Victim = lambda its: None) -> int:
+    """Return the newest step of which all shards are left after the worst fault, or -1."""
+    shardings: dict[tuple[int, int], dict[int, dict[Hashable, int]]] = {}
+    for its in sorted(held, key=lambda its: -its.label.step):
+        shards = shardings.setdefault((its.label.sharding_id, its.label.num_shards), {})
+        shards.setdefault(its.label.shard, {}).setdefault(victim(its), its.label.step)
+
+    def left(by_victim: dict[Hashable, int]) -> int:
+        steps = [*by_victim.values(), -1]  # the worst fault takes the newest copy of the shard
+        return max(steps[1], by_victim.get(None, -1))
+
+    whole = (shards for (_, size), shards in shardings.items() if len(shards) == size)
+    return max((min(map(left, shards.values())) for shards in whole), default=-1)
+
+
+def _setback(step: int, left: Mapping[str, int]) -> str:
+    """Return the text for the newest of these places. The fastest one to read comes first."""
+    place = max(left, key=left.__getitem__)
+    if left[place] < 0:
+        return "all steps are lost"
+    return f"{counted(max(step - left[place], 0), 'step')} back ({place})"

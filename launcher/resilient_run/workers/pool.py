@@ -19,7 +19,6 @@ import asyncio
 import os
 import signal
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -45,6 +44,7 @@ from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.exit_codes import exit_code
 from resilient_run.network.peers import Connection
 from resilient_run.options import Options
+from resilient_run.report.copies import NodeCopies
 from resilient_run.workers import diagnostics, environment, probe, stacks
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.logs import Logs, WorkerLogs
@@ -385,6 +385,8 @@ class WorkerPool:
                 donors=tuple(rank for _, rank in plan.donors),
                 in_new_process=in_new_processes or member.worker in plan.renewed,
                 has_next_node=plan.num_nodes > 1,
+                node=plan.ring.index(member.slot.node),
+                rack=plan.rack_of[member.slot.node],
             )
             self._send(member.worker, start, () if page is None else (page.fd,))
             process = self.processes.get(member.worker)
@@ -782,36 +784,29 @@ class WorkerPool:
         steps = (process.page.read().persisted_step or 0 for process in self.processes.values())
         return max([self._memory.persisted_step, *steps])
 
-    def newest_copies(self) -> dict[str, int | None]:
-        """Return the newest steps in the memory of the nodes and on disk.
+    @property
+    def memory(self) -> NodeMemory:
+        return self._memory
 
-        The result is empty unless this node has rank 0, which knows what is on disk.
-        """
-        plan, on_disk = self.plan, self.newest_checkpoint
-        if plan is None or on_disk is None or self._is_closed or not self.managed:
-            return {}
-        found = [
-            checkpoint
-            for checkpoint in self._memory.checkpoints()
-            if checkpoint.generation == plan.generation or checkpoint.step <= plan.resume_point.step
-            if checkpoint.num_shards == 1 or plan.num_nodes == 1
+    def copies(self) -> NodeCopies | None:
+        """Return the copies of the state that this node has now. None: it has no protected rank."""
+        plan = self.plan
+        if plan is None or self._is_closed or not self.managed:
+            return None
+        workers = [member.worker for member in self._local_members(plan)]
+        readings = [self.processes[its].page.read() for its in workers if its in self.processes]
+        labels = [
+            StateCopy(its.step, "live", its.generation, its.shard, its.num_shards)
+            for its in readings
+            if its.num_shards
         ]
-        num_here = Counter(turn for turn, _ in {(its.turn, its.shard) for its in found})
-        in_memory = [its.step for its in found if num_here[its.turn] == its.num_shards]
-        of_all_nodes = self._memory.whole_steps()  # only the ranks know what other nodes have
-        in_memory += [of_all_nodes["memory"]] if "memory" in of_all_nodes else []
-        return {
-            **self._newest_in_arenas(plan),
-            "memory": max(in_memory, default=None),
-            **{place: step for place, step in of_all_nodes.items() if place != "memory"},
-            "disk": max(on_disk, self._persisted_by_ended) or None,
-        }
-
-    def _newest_in_arenas(self, plan: Plan) -> dict[str, int]:
-        """Return the last step that all ranks of this node have sealed, if there is one."""
         records = self._arenas.records().values()
-        steps = [its.step for its in records if its.generation == plan.generation]
-        return {"arena": min(steps)} if len(steps) == len(self._local_members(plan)) else {}
+        labels += [its.label for its in records if its.is_sealed]
+        labels += [its.label for its in self._memory.checkpoints()]
+        generation, first = plan.generation, plan.resume_point.step
+        labels = [its for its in labels if its.generation == generation or its.step <= first]
+        on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
+        return NodeCopies(generation, labels, on_disk, not all(its.is_sealed for its in records))
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""
@@ -846,7 +841,6 @@ def _progress(readings: Mapping[int, Reading]) -> dict[str, Any]:
     losses = [reading.loss for reading in readings.values() if reading.loss is not None]
     return {
         "total_steps": max((reading.total_steps for reading in readings.values()), default=0),
-        "num_shards": max((reading.num_shards for reading in readings.values()), default=0),
         "loss": sum(loss / len(losses) for loss in losses) if losses else None,
         "steps": {
             rank: reading.ticks if reading.generation < 0 else reading.step

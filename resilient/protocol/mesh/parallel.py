@@ -41,9 +41,9 @@ class Parallel:
         step_s: measured times of a step, as rows `(pp, dp, tp, seconds)`. `resilient report` prints
             them. With at least two rows, they replace the estimates.
         copy_every: number of steps between two copies of the shards that only one rank has. The
-            copies go to the memory of another node. 0: never. None: as often as it costs at most
-            0.5 % of the time. With a number, the training waits if the last copy has not arrived
-            when the next one is due.
+            copies go to the memory of another node. 0: never. None: the interval follows from their
+            measured cost. With a number, the training waits if the last copy has not arrived when
+            the next one is due.
 
     Raises:
         ConfigError: an argument is wrong, or no number of ranks could satisfy all of them.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -37,6 +36,7 @@ class RankContext:
         arena: the memory that outlives this process, or None if there is none.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
+        node, rack: see `wire.Start`.
         options: of each rank.
         places: the node and the shard of each rank.
         has_replicas: another rank has the shard of this one.
@@ -55,6 +55,8 @@ class RankContext:
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
     rank: int = 0
     world_size: int = 1
+    node: int = 0
+    rack: int = 0
     group: Callable[[], Any] = _no_group
     options: Sequence[RankOptions] = ()
     places: Sequence[tuple[int, int]] = ()
@@ -70,13 +72,13 @@ class RankContext:
 
     def own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
         """Return the options of this process, for the other ranks."""
-        node, checkpoints = int(os.environ.get("GROUP_RANK", "0")), self.memory_checkpoints
+        place, checkpoints = (self.node, self.rack), self.memory_checkpoints
         intervals = 0, 0
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         needs_first_weights |= bool(self.needs_first_weights)
         groups = self.local_group, self.old_group
-        return RankOptions(node, *intervals, self.verify_every, needs_first_weights, *groups)
+        return RankOptions(*place, *intervals, self.verify_every, needs_first_weights, *groups)
 
     def agree(self, options: Sequence[RankOptions]) -> None:
         """Take the options of all ranks, whose nodes may have been started with different ones."""

@@ -291,7 +291,7 @@ class LiveState:
         self.committed = self.read(step, of_rank, is_wary=is_wary)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
         if self._context.page is not None:
-            self._context.page.set_num_shards(self.placement.num_shards)
+            self._context.page.set_shard(self.placement.shard, self.placement.num_shards)
         return self.committed
 
     def read(

@@ -56,7 +56,8 @@ class MemorySaver:
             checkpoints.enter(step - 1, 1, rank, places, generation)
         else:
             copy_every = _common_interval([its.copy_every for its in options])
-            checkpoints.enter(step, every, rank, places, generation, copy_every)
+            racks = [its.rack for its in options]
+            checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
         self._pinned_step = -1
         if predecessor is not None and context.page is not None:
             for other in checkpoints.steps():

@@ -61,6 +61,7 @@ class RankOptions(NamedTuple):
     """The options with which a rank enters a generation. The nodes of a job may have other ones.
 
     Attributes:
+        node, rack: see `wire.Start`.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         verify_every: see `RankContext`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
@@ -69,6 +70,7 @@ class RankOptions(NamedTuple):
     """
 
     node: int
+    rack: int
     checkpoint_every: int
     copy_every: int
     verify_every: int

@@ -15,7 +15,7 @@ SHARE_OF_TIME = 0.005
 
 NODE_MTTF_S = 1000 / 6.5 * 86400
 """The mean time between two failures of a node. Kokolis et al. have counted 6.5 failures in 1,000
-node-days (arXiv 2410.21680). An error by a factor of four changes an interval by a factor of two."""
+node-days (arXiv 2410.21680). An interval depends only on the square root of this time."""
 
 QUIET_STEPS = 2
 """This many steps stay free of copies before each copy, so that `Pace` can compare with them."""

@@ -12,7 +12,7 @@ state of exactly these steps. To agree, the ranks exchange their
 copy_interval.py.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
-same step. The writer process also sends each shard that only one node has to the next node (see
+same step. The writer process also sends each shard that only one rack has to the next node (see
 peer_checkpoint.py). So the ranks also report the progress of the last checkpoint to each other.
 Until all of its shards have arrived, the ranks keep the previous checkpoint, and begin no new one.
 """
@@ -135,10 +135,14 @@ class CopyRole(NamedTuple):
         return self.num_senders > 0
 
 
-def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -> CopyRole:
+def role_of(
+    rank: int, places: Sequence[tuple[int, int]], racks: Sequence[int], *, has_copies: bool
+) -> CopyRole:
     """Return the role of a rank, given the node and the shard of each rank.
 
     Args:
+        places: a node is given by its position in `Plan.ring`.
+        racks: the rack of each rank. If it is empty, each node is a rack of its own.
         has_copies: the user wants copies of shards that a single fault would lose.
     """
     node, shard = places[rank]
@@ -147,13 +151,12 @@ def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -
         sorted({other for its_node, other in places if its_node == wanted})
         for wanted in (node, nodes[nodes.index(node) - 1])
     )
-    holders = Counter(other for _, other in (set(places) if len(nodes) > 1 else places))
-    is_sharded = len(holders) > 1
-    is_needed = is_sharded and has_copies and 1 in holders.values()
-    has_peers = is_needed and len(nodes) > 1
+    is_sharded = len({other for _, other in places}) > 1
+    exposed = _exposed_shards(places, racks) if is_sharded and has_copies else set()
+    sent = exposed if len(nodes) > 1 else set()
     writing_node = {other: its_node for its_node, other in reversed(places)}
     used: set[int] = set()
-    role = CopyRole(None, len(shards), is_sharded=is_sharded, is_needed=is_needed)
+    role = CopyRole(None, len(shards), is_sharded=is_sharded, is_needed=bool(exposed))
     for index, other in enumerate(shards):
         own, _, disk = slots_of(index)
         if not is_sharded:
@@ -164,11 +167,18 @@ def role_of(rank: int, places: Sequence[tuple[int, int]], *, has_copies: bool) -
         if other == shard and places.index((node, shard)) == rank:
             role = role._replace(pair=index, own=own, disk=disk)
     for index, other in enumerate(previous):
-        if has_peers and holders[other] == 1:
+        if other in sent:
             used.update(slots_of(index).received)
-    senders = {its_node for its_node, other in places if has_peers and holders[other] == 1}
-    sends = has_peers and holders[shard] == 1
-    return role._replace(used=frozenset(used), num_senders=len(senders), sends=sends)
+    senders = {its_node for its_node, other in places if other in sent}
+    return role._replace(used=frozenset(used), num_senders=len(senders), sends=shard in sent)
+
+
+def _exposed_shards(places: Sequence[tuple[int, int]], racks: Sequence[int]) -> set[int]:
+    """Return the shards that only one rack has, or only one rank if there is a single node."""
+    nodes, shards = zip(*places, strict=True)
+    holders = (racks or nodes) if len(set(nodes)) > 1 else range(len(places))
+    num_holders = Counter(shard for _, shard in set(zip(holders, shards, strict=True)))
+    return {shard for shard, number in num_holders.items() if number == 1}
 
 
 class MemoryCheckpoints:
@@ -239,18 +249,19 @@ class MemoryCheckpoints:
         places: Sequence[tuple[int, int]],
         generation: int = -1,
         copy_every: int = 0,
+        racks: Sequence[int] = (),
     ) -> None:
         """Begin a generation that continues from this step.
 
         Args:
             every: the interval in steps on which the ranks have agreed. 0: there are no
                 checkpoints.
-            places: the node and the shard of each rank.
+            places, racks: see `role_of`.
             copy_every: the interval that applies if a single fault would lose a shard.
         """
         # While this process was idle, another process may have freed the mapped slots.
         was_idle = generation > self._generation + 1
-        role = role_of(rank, places, has_copies=copy_every != 0)
+        role = role_of(rank, places, racks, has_copies=copy_every != 0)
         if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
             self._wait_reserved()
             self._unmap(list(self._slots))
@@ -430,9 +441,6 @@ class MemoryCheckpoints:
             self._whole, self._has_arrived = turn, progress == _DONE
             if self._role.pair == 0:
                 self._memory.free_except(self._role.used)
-            if self._role.pair == 0 and self._role.is_sharded:
-                is_on_peers = self._role.has_peers and progress == _DONE
-                self._memory.set_whole(turn[1], is_on_peers=is_on_peers)
         elif self._role.is_needed:
             self._next = min(self._next, step + 1)
         if self._role.is_sharded:

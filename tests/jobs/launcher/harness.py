@@ -141,10 +141,10 @@ class Run:
         """Return the pid of each rank. This asks the agent, as `resilient status` does."""
         return {int(rank): pid for rank, pid in self.ask_status()["pids"].items()}
 
-    def ask_status(self) -> dict[str, Any]:
+    def ask_status(self, name: str = "status") -> dict[str, Any]:
         with socket.socket(socket.AF_UNIX) as client:
             directory_fd = os.open(self.logs, os.O_PATH)
-            client.connect(f"/proc/self/fd/{directory_fd}/status.sock")
+            client.connect(f"/proc/self/fd/{directory_fd}/{name}.sock")
             os.close(directory_fd)
 
             def has_answered() -> object:

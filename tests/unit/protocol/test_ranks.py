@@ -106,6 +106,17 @@ def test_a_plan_finds_workers_slots_and_nodes() -> None:
     assert some.ranks_on("a") == (0, 2) and some.ranks_on("c") == ()
 
 
+def test_the_next_node_is_in_another_rack_wherever_possible() -> None:
+    for size in range(2, 8):
+        plain = plan(*(Worker(f"n{number}", number) for number in range(size)))
+        assert plain.ring == tuple(plain.nodes)
+        for racks in itertools.product(range(3), repeat=size):
+            made = structs.replace(plain, racks=racks)
+            assert sorted(made.ring) == sorted(made.nodes)
+            same = [made.rack_of[its] == made.rack_of[made.next_node(its)] for its in made.nodes]
+            assert sum(same) == max(2 * max(map(racks.count, racks)) - size, 0), racks
+
+
 def test_the_runs_of_a_plan_give_its_members_back() -> None:
     rng = random.Random(3)
     for _ in range(200):

@@ -12,7 +12,6 @@ import pytest
 from resilient.loop.metrics import MetricsLog
 from resilient_run.commands.tools import main
 from resilient_run.report import metrics
-from resilient_run.report.copies import setbacks
 from resilient_run.report.journal import read_journal
 from resilient_run.report.live import Follower, page_data
 from resilient_run.report.metrics import Curve, curve_of
@@ -95,20 +94,3 @@ def test_a_text_of_the_job_cannot_become_a_part_of_the_page(job: Job, tmp_path: 
     (inside,) = re.findall('id="data">(.*?)</script>', text)
     data = page_data(summarize(read_journal(str(job.path))), curve_of(str(tmp_path), "loss"))
     assert json.loads(inside) == {"past": data} and hostile in json.dumps(data)
-
-
-def test_the_death_of_a_rank_costs_steps_unless_its_shard_has_a_replica() -> None:
-    texts = [setbacks(815, {"memory": 790}, 4, its).get("a rank dies") for its in (0, 1, 2, 4)]
-    assert texts == [None, "no step is lost", "no step is lost", "25 steps back (memory)"]
-    assert setbacks(815, {"memory": None}, 2, 2) == {"a rank dies": "all steps are lost"}
-    fresh, stale = (setbacks(815, {"arena": its, "memory": 790}, 2, 2) for its in (815, 800))
-    assert fresh["all ranks die"] == "no step is lost, except during the optimizer step"
-    assert stale["all ranks die"] == "25 steps back (memory)"
-
-
-def test_a_fault_sets_the_job_back_to_the_newest_copy_that_survives_it() -> None:
-    assert setbacks(815, {"memory": 790, "disk": 800, "bucket": None}, 1, 1) == {
-        "all ranks die": "15 steps back (disk)",
-        "all nodes are lost": "15 steps back (disk)",
-        "the disk is lost, too": "all steps are lost",
-    }

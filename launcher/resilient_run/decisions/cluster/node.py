@@ -1087,6 +1087,7 @@ def _report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> _R
         inventory.committed_step,
         state.arrival.machine,
         state.arrival.serves,
+        config.rack,
     )
     old = (ev.NodeJoined, ev.HealthCheckFailed, ev.HealthRestored)
     kept = tuple(r for r in state.outbox.reports if not isinstance(r.event, old))

@@ -53,6 +53,7 @@ class NodeConfig(Struct, frozen=True):
         ttl_s: the time that a lease lasts without a renewal.
         connect_timeout_s: how long to wait for the rendezvous at the start.
         detects_hangs: workers that stand still may be killed.
+        rack: the name of its rack, or "".
     """
 
     node: str
@@ -69,6 +70,7 @@ class NodeConfig(Struct, frozen=True):
     ttl_s: float = 10.0
     connect_timeout_s: float = 60.0
     detects_hangs: bool = True
+    rack: str = ""
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""

@@ -217,6 +217,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
         in_memory={**draft.state.in_memory, node: event.in_memory},
         next_number=max([draft.state.next_number - 1, *numbers]) + 1,
         serving_node=node if event.serves else state.serving_node,
+        racks={**state.racks, node: event.rack} if event.rack else without(state.racks, [node]),
     )
     ranks = _ranks_on(draft, node)
     inside = 0

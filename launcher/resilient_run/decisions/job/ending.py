@@ -270,9 +270,9 @@ def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
     # rank. A worker on their node passes it on, or else one on the next node.
     has_left = 0 if ending.num_failures else draft.state.roster.alive
     lacking = draft.state.workers_of(full(_num_ranks(draft.state)) & ~has_left)
-    readers, ring = _readers(draft.state), list(draft.state.plan.nodes if draft.state.plan else ())
-    following = dict(zip(ring, ring[1:] + ring[:1], strict=True))
-    nodes = {its.node if its.node in readers else following[its.node] for its in lacking}
+    readers, plan = _readers(draft.state), draft.state.plan
+    nodes = {its.node for its in lacking}
+    nodes = {node if node in readers or plan is None else plan.next_node(node) for node in nodes}
     nodes -= {writer.node for writer in writers}
     copies |= {its: [] for node, its in sorted(readers.items()) if node in nodes}
     for writer, its in copies.items():

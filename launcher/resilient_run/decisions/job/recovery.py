@@ -190,7 +190,7 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             _begin_wait(draft, action)
         case Plan():
             if not inspection.begin_with_newcomers(draft, action):
-                _publish(draft, action)
+                _publish(draft, _with_racks(draft.state, action))
         case Drain():
             _stop_unless_nodes_stay(draft, action)
         case Ending(outcome, reason):
@@ -653,6 +653,14 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
         parallel=state.parallel,
         donors=donors,
     )
+
+
+def _with_racks(state: JobState, plan: Plan) -> Plan:
+    """Return the plan with the racks of its nodes. A node that has named none shares none."""
+    numbers: dict[str | int, int] = {}
+    names = [state.racks.get(node, index) for index, node in enumerate(plan.nodes)]
+    racks = tuple(numbers.setdefault(name, len(numbers)) for name in names)
+    return replace(plan, racks=racks) if state.racks and len(numbers) > 1 else plan
 
 
 def _publish(draft: DecisionDraft, plan: Plan) -> None:

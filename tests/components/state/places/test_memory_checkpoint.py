@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import signal
@@ -189,6 +190,12 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
     assert len({rank._due for rank in ranks}) == 1
 
 
+@pytest.mark.parametrize(("racks", "sends"), [((0, 1, 0, 1), True), ((0, 1, 2, 3), False)])
+def test_a_shard_is_sent_if_all_its_replicas_are_in_one_rack(racks, sends):
+    places = [(0, 0), (1, 1), (2, 0), (3, 1)]
+    assert memory_checkpoint.role_of(0, places, racks, has_copies=True).sends == sends
+
+
 def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
     monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 40 << 20)
     for places, has_room in (([(0, 0), (1, 1)], True), ([(0, 0), (0, 1)], False)):
@@ -299,7 +306,6 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
     ring.send(0, 1)
     assert not ring.step(4) and ring.safe_step() == 0
     assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
-    assert ring.memories[0].whole_steps() == {"memory": 0, "peer": 0}
     ring.send(2)
     assert ring.step(5) and ring.safe_step() == 2
 
@@ -392,8 +398,24 @@ def test_a_malformed_record_is_refused(wrong):
         assert ours.recv(1) == b""
 
 
+def test_a_transfer_that_stalls_asks_for_another_link_and_is_repeated(monkeypatch):
+    clock = SimpleNamespace(**vars(time))
+    monkeypatch.setattr(peer_checkpoint, "time", clock)
+    ring = Ring([0, 1])
+
+    class Stalling(socket.socket):
+        def sendall(self, data):
+            if not ring.memories[0].has_stalled(math.inf):
+                later_s = clock.monotonic() + peer_checkpoint.TIMEOUT_S
+                clock.monotonic = lambda: later_s
+                raise TimeoutError
+            super().sendall(data)
+
+    assert ring.send(0, 1, kind=Stalling) == ["", ""] and ring.safe_step() == 0
+
+
 def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
     monkeypatch.setattr(peer_checkpoint, "free_memory_bytes", lambda: 1 << 20)
     ring = Ring([0, 1])
     assert set(ring.send(0, 1)) == {"that node has too little free memory"}
-    assert ring.step(2) and ring.memories[0].whole_steps() == {"memory": 0}
+    assert ring.step(2) and ring.ranks[0].steps() == [2, 0]

@@ -282,6 +282,16 @@ def test_the_first_host_of_a_list(hosts: str, first: str) -> None:
     assert slurm.first_host(hosts) == first
 
 
+def test_the_rack_is_the_switch_that_slurm_knows(
+    parse: Any, under_srun: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SLURM_TOPOLOGY_ADDR", "spine.leaf2.gpu7.example")
+    monkeypatch.setenv("SLURM_TOPOLOGY_ADDR_PATTERN", "switch.switch.node")
+    assert [parse(its).node_config.rack for its in ("", "--rack r1")] == ["spine.leaf2", "r1"]
+    monkeypatch.setenv("SLURM_TOPOLOGY_ADDR_PATTERN", "node")
+    assert parse("").rack == ""
+
+
 def test_the_machine_has_the_name_that_the_scheduler_knows(
     parse: Any, under_srun: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -346,7 +346,9 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
         return capsys.readouterr().out
 
     copies = {"memory": 9, "disk": 7, "bucket": 7}
-    job.wait_until(lambda: job.process.ask_status()["copies"] == copies, "all copies are complete")
+    job.wait_until(
+        lambda: job.process.ask_status("copies")["copies"] == copies, "all copies are complete"
+    )
     expected = (
         "newest step in each copy: memory 9, disk 7, bucket 7\n"
         "  if a rank dies: no step is lost\n"
@@ -359,7 +361,7 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     for pid in job.process.pids().values():
         os.kill(pid, signal.SIGKILL)
     job.wait_until(lambda: job.process.ask_status()["generation"] > 0, "the recovery")
-    assert job.process.ask_status()["copies"] == copies
+    assert job.process.ask_status("copies")["copies"] == copies
     assert_same_state(open_gate(job), unbroken())
     assert "1 step repeated, from step 9 on" in show("report")
     assert "newest step on disk: 20\nnewest step in the bucket: 20\n" in show("report")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
+from resilient_run.commands import tools
 from tests.jobs.launcher.harness import Run as Agent
 from tests.jobs.recovery.harness import Run, assert_same_state, event_of, read_journal
 from tests.jobs.recovery.nodes import Nodes
@@ -33,9 +35,11 @@ class HeldNodes(Nodes):
         self.start()
         wait_until(lambda: num_joined() > before, "the standby node joins", self.seen)
 
-    def wait_held(self, generation: int) -> list[tuple[Agent, int]]:
+    def wait_held(self, generation: int, num_nodes: int = 2) -> list[tuple[Agent, int]]:
         """Return the agent and the pid of each rank, when all wait in this generation."""
-        paths = [self.out / f"held-{generation}-{rank}" for rank in range(2 * self.num_slots)]
+        paths = [
+            self.out / f"held-{generation}-{rank}" for rank in range(num_nodes * self.num_slots)
+        ]
         wait_until(lambda: all(map(Path.exists, paths)), "the ranks wait", self.seen)
         numbers = [map(int, path.read_text().split()) for path in paths]
         return [(self.agents[node], pid) for node, pid in numbers]
@@ -89,6 +93,48 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     # Shards get a new checkpoint at once after the hand-over.
     assert run.plans()[-1].resume_point.step in ((10,) if layout == "ddp" else (10, 11)), job.seen()
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2 * num_slots))
+
+
+def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tmp_path, capsys):
+    """Four nodes have one shard each. The nodes of a rack have neighbouring ranks."""
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", "--layout=fsdp", "--hold", "3", "5", "6",
+        script=SCRIPT, options=("--nnodes=2:4", "--hang-timeout=off", "--spares=0"),
+    )  # fmt: skip
+    for rack in "aabb":
+        job.environment["PET_RACK"] = rack
+        job.start()
+    job.wait_held(0, 4)
+    racks = job.agents[:2], job.agents[2:]
+    lost, left = sorted(racks, key=lambda rack: any(its.ask_status()["leads"] for its in rack))
+
+    def claims() -> dict[str, str]:
+        assert tools.main(["status", str(lost[0].logs)]) == 0
+        return dict(re.findall("  if (.*?): (.*)", capsys.readouterr().out))
+
+    def have_copies_arrived() -> bool:
+        copies = lost[0].ask_status("copies")["copies"]
+        return copies.get("peer", -1) == copies.get("memory")
+
+    for generation, (fault, num_ranks) in enumerate([("a rank dies", 1), ("all ranks die", 4)]):
+        ranks = job.wait_held(generation, 4)
+        assert claims()[fault].startswith("no step is lost"), job.seen()
+        for signum in (signal.SIGSTOP, signal.SIGKILL):
+            for _, pid in ranks[:num_ranks]:
+                os.kill(pid, signum)
+    job.wait_held(2, 4)
+    wait_until(have_copies_arrived, "the copies", job.seen)
+    last = claims()
+    assert last["a node is lost"] == last["a rack is lost"] and "(peer)" in last["a rack is lost"]
+    assert last["all nodes are lost"] == "all steps are lost"
+    for agent in lost:
+        agent.signal(signal.SIGSTOP)  # neither may take part in the recovery from the other's loss
+    for agent in lost:
+        job.kill(agent)
+    run = Run.of_agents(left, job.out)
+    assert run.code == 0 and "is gone: no node has it" not in run.stderr, job.seen()
+    steps = [plan.resume_point.step for plan in run.plans()]
+    assert steps[:3] == [0, 3, 5] and 6 - steps[-1] == int(last["a rack is lost"][0]) > 0
 
 
 @pytest.mark.slow

@@ -13,13 +13,11 @@ import re
 import signal
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from resilient.protocol.node_memory import NodeMemory
 from resilient.state.places.checkpoint_files import check_files, summaries
 from resilient_run.decisions.faults.slow_ranks import NUM_STEPS
 from resilient_run.helpers.writer_process import TITLE
@@ -524,11 +522,7 @@ NOISY = {"STEPS": "12", "NOISE": "1"}
 
 
 def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") -> MeshJob:
-    """Start two nodes with one shard each, which stop in step 6.
-
-    The copies of step 6 have begun by then, so those before the last step of the second epoch have
-    arrived, which are of step 5.
-    """
+    """Start two nodes with one shard each, which stop in step 6, and wait for its copies."""
     toy = f"hold:before:0:6 hold:before:1:6 {toy}"
     environment = environment_of(out, f"{SHARDED}, min_world_size=2", TOY=toy, **NOISY)
     job = MeshJob(
@@ -543,11 +537,8 @@ def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") 
 
 def wait_held(job: MeshJob, step: int) -> None:
     wait_until(lambda: len(list(job.out.glob(f"struck-hold-*-{step}"))) == 2, "the step", job.seen)
-    status = min(job.alive, key=job.rank_of).ask_status()
-    arrived, setback = {6: (5, "1 step"), 10: (8, "2 steps")}[step]
-    assert status["copies"]["memory"] == status["copies"].get("peer") == arrived, job.seen()
-    assert status["setbacks"]["a node is lost"] == f"{setback} back (peer)"
-    assert status["setbacks"]["a rank dies"] == f"{setback} back (memory)"
+    copies = {"memory": step, "peer": step}
+    job.wait_for(lambda: job.alive[0].ask_status("copies")["copies"] == copies, "the copies")
 
 
 def release(job: MeshJob, step: int) -> None:
@@ -578,7 +569,7 @@ def test_a_node_is_lost_together_with_all_ranks_of_the_other_one(
     os.kill(rank, signal.SIGKILL)
     job.start()
     assert job.finish() == [0, 0], job.seen()
-    assert {entry.step for entry in entries_of(job.out)[2:]} in ({8}, {10}), job.seen()
+    assert {entry.step for entry in entries_of(job.out)[2:]} == {10}, job.seen()
     compare(job.out, with_noise, exactly=True)
 
 
@@ -591,23 +582,16 @@ def test_a_frozen_writer_process_is_replaced(launcher, etcd, with_noise, tmp_pat
     release(job, 6)
     wait_until(lambda: "writer does not respond" in frozen.stderr, "the kill", job.seen)
     wait_until(lambda: len(list(job.out.glob("struck-hold-*-10"))) == 2, "step 10", job.seen)
-    wait_until(lambda: has_all_shards(left), "a copy from the new process", job.seen)
+    wait_until(
+        lambda: "peer" in left.ask_status("copies")["copies"],
+        "a copy from the new process",
+        job.seen,
+    )
     job.kill(frozen)
     (job.out / f"struck-hold-before-{job.rank_of(left)}-10").unlink()
     job.start()
     assert job.finish() == [0, 0], job.seen()
     compare(job.out, with_noise, exactly=True)
-
-
-def has_all_shards(agent: Run) -> bool:
-    """Return whether the memory of this agent has both shards of a step."""
-    for path in Path(f"/proc/{agent.pid}/fd").iterdir():
-        with suppress(FileNotFoundError):
-            if "resilient-checkpoints" in os.readlink(path):
-                with closing(NodeMemory(os.open(path, os.O_RDWR))) as memory:
-                    steps = [its.step for its in memory.checkpoints()]
-                return len(set(steps)) < len(steps)
-    return False
 
 
 @pytest.mark.slow
@@ -621,7 +605,7 @@ def test_a_job_that_stops_writes_the_shard_of_a_lost_node(launcher, etcd, with_n
     left.signal(signal.SIGTERM)
     assert left.wait() == 75, job.seen()
     (written,) = scan(tmp_path / "disk")
-    assert written.step in (5, 6)
+    assert written.step == 6
     again = alone(launcher, tmp_path / "again", (1, 2, 1), SHARDED, disk, **NOISY)
     assert again.wait() == 0, again.stderr
     assert min(losses_of(tmp_path / "again")) == written.step

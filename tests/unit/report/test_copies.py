@@ -1,0 +1,61 @@
+"""A fault sets the job back to the newest step of which all shards survive it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, StateCopy
+from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
+
+RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")
+PLAN = Plan(0, RUNS, ("a", 1), ResumePoint(ResumeKind.INITIAL, 0), racks=(0, 0, 1, 1))
+
+
+def nodes_with(shards: Sequence[int], sealed: str = "") -> dict[str, NodeCopies]:
+    """Return nodes at step 20 that have step 10 in memory, also on the next node."""
+    nodes = {node: NodeCopies(0, []) for node in PLAN.nodes}
+    for node, shard in zip(PLAN.nodes, shards, strict=True):
+        live = StateCopy(20, "live", 0, shard, len(set(shards)))
+        nodes[node].labels.extend([live, replace(live, source="arena")][: 1 + (node in sealed)])
+        for holder in (node, PLAN.next_node(node)):
+            nodes[holder].labels.append(replace(live, step=10, source="memory"))
+    return nodes
+
+
+def test_a_replica_helps_only_if_the_fault_spares_it() -> None:
+    nodes = nodes_with([0, 0, 1, 1])
+    nodes["c"] = replace(nodes["c"], disk_step=5)
+    assert job_copies(PLAN, nodes).setbacks == {
+        "a rank dies": "no step is lost",
+        "all ranks die": "10 steps back (memory)",
+        "a node is lost": "no step is lost",
+        "a rack is lost": "10 steps back (peer)",
+        "all nodes are lost": "15 steps back (disk)",
+        "the disk is lost, too": "all steps are lost",
+    }
+    nodes["c"] = replace(nodes["c"], disk_step=15)
+    assert job_copies(PLAN, nodes).setbacks["all ranks die"] == "5 steps back (disk)"
+
+
+def test_arenas_count_only_if_all_nodes_have_sealed_them() -> None:
+    whole, partial = (job_copies(PLAN, nodes_with(range(4), its)) for its in ("abcd", "abc"))
+    assert whole.setbacks["a rank dies"] == "no step is lost, except during the optimizer step"
+    assert whole.setbacks["a node is lost"] == "10 steps back (peer)"
+    assert partial.setbacks["a rank dies"] == "10 steps back (memory)"
+
+
+def test_a_step_counts_when_its_last_shard_has_arrived() -> None:
+    nodes = nodes_with(range(4))
+    for shard, node in enumerate(PLAN.nodes):
+        nodes[node].labels.append(StateCopy(18, "memory", 0, shard, 4))
+    for shard, node in enumerate(PLAN.nodes):
+        assert job_copies(PLAN, nodes).copies == {"memory": 18, "peer": 10}
+        nodes[PLAN.next_node(node)].labels.append(StateCopy(18, "memory", 0, shard, 4))
+    assert job_copies(PLAN, nodes).copies == {"memory": 18, "peer": 18}
+
+
+def test_nothing_is_claimed_without_the_answers_of_all_nodes() -> None:
+    nodes = {**nodes_with(range(4)), "b": None, "d": NodeCopies(1, [])}
+    assert job_copies(PLAN, nodes) == JobCopies(silent=["b", "d"])
