@@ -1,0 +1,91 @@
+"""The training that lost_shards.py measures: a transformer with FSDP2 and AdamW, on the CPU.
+
+Each rank appends a line to events.jsonl when it begins a step; see `common.Event`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import time
+import zlib
+from collections.abc import Iterable
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from common import Event
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler
+from transformer_model import Transformer
+
+import resilient
+from resilient.process.heap import keep_freed_memory
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--plain", action="store_true", help="the script for torchrun")
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--tokens", type=int, required=True)
+parser.add_argument("--wait-s", type=float, required=True)
+parser.add_argument("--waiting-steps", type=int, required=True, help="later steps do not wait")
+args = parser.parse_args()
+
+NUM_LAYERS, WIDTH, NUM_WORDS = 3, 768, 12564  # 31M parameters
+shape = 2 * args.steps + 8, args.tokens
+tokens = torch.randint(NUM_WORDS, shape, generator=torch.Generator().manual_seed(0))
+
+
+def log(point: str, step: int, digest: int = 0) -> None:
+    times = time.monotonic(), time.process_time()
+    event = Event(point, step, dist.get_rank(), os.getpid(), *times, digest=digest)
+    with open(args.out / "events.jsonl", "a") as file:
+        file.write(json.dumps(event) + "\n")
+
+
+def build() -> tuple[nn.Module, torch.optim.Optimizer]:
+    log("entered", -1)
+    torch.manual_seed(0)
+    model = Transformer(NUM_LAYERS, WIDTH, NUM_WORDS)
+    for module in (*model.blocks, model):
+        fully_shard(module)
+    return model, torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+
+
+def train(
+    model: nn.Module, optimizer: torch.optim.Optimizer, batches: Iterable[tuple[int, torch.Tensor]]
+) -> None:
+    for step, words in batches:
+        log("batch", step)
+        if step == args.steps:
+            break
+        if step < args.waiting_steps:
+            time.sleep(args.wait_s)
+        model(words).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    digest = 0
+    for param in model.parameters():
+        digest = zlib.crc32(param.to_local().detach().contiguous().numpy(), digest)
+    log("ended", args.steps, digest)
+
+
+def run_managed(job: resilient.Job) -> None:
+    model, optimizer = build()
+    loader = job.loader(tokens, batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        train(model, optimizer, enumerate(loader, loader.num_done))
+        return
+
+
+if args.plain:
+    keep_freed_memory()  # as resilient-run does
+    dist.init_process_group("gloo")
+    sampler = DistributedSampler(tokens, shuffle=False)
+    train(*build(), enumerate(DataLoader(tokens, sampler=sampler)))
+    dist.destroy_process_group()
+else:
+    resilient.train(run_managed)()
