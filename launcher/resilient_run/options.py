@@ -106,7 +106,7 @@ class Options:
     metrics: tuple[str, int] | None = None
     slow_ranks: str = "report"
     rehearse: bool = False
-    arena: str = "yes"
+    arena: str = "auto"
 
     @property
     def checkpoints(self) -> CheckpointOptions:
@@ -343,8 +343,9 @@ TABLE = {
            "rank.", default=1),
     Option("--rehearse", NODE, "Let each spare run the train function for one step that is thrown "
            "away, so that a replacement need not compile the model."),
-    Option("--arena {yes,no}", NODE, "Whether a rank on the CPU keeps its shard in memory that "
-           "outlives its process, so that its death repeats no step.", default="yes"),
+    Option("--arena {auto,yes,no}", NODE, "Whether a rank trains in memory that outlives its "
+           "process, so that its death repeats no step. With auto, only ranks on the CPU do. On "
+           "GPUs, this has not run on real hardware yet.", default="auto"),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
            "continue without it.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "

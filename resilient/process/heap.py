@@ -8,6 +8,11 @@ more memory, and stays at its peak.
 glibc reads its environment variables when a program starts. But a worker is forked, and only learns
 later that it has a train function and no GPU. So the settings are made by calls. They do not reach
 the programs that the script starts, and a forked child, such as a data-loader worker, undoes them.
+
+A replacement would pay for all these pages in its first step, while the other ranks wait. So a
+thread takes them while the process builds its model. It takes them only when the dead rank has
+freed as many, so the node needs no more memory. They are also cheapest then, because a virtual
+machine soon returns free pages to its host.
 """
 
 from __future__ import annotations
@@ -16,18 +21,35 @@ import ctypes
 import mmap
 import os
 import resource
+import threading
 from contextlib import suppress
 from pathlib import Path
+
+from resilient.host_memory import free_memory_bytes
 
 _TRIM_THRESHOLD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -3, -4
 _KEEPING = {_MMAP_MAX: 0, _TRIM_THRESHOLD: -1}
 _USUAL = {_MMAP_MAX: 65536, _MMAP_THRESHOLD: 32 << 20, _TRIM_THRESHOLD: 64 << 20}
 """The values that glibc reaches by itself in a process that frees large blocks."""
 _MAX_HUGE_BYTES = 16 << 30
+_CHUNK_BYTES, _MIN_WARM_BYTES = 4 << 20, 64 << 20
+_MADV_POPULATE_WRITE = 23  # Linux 5.14
 
 
-def keep_freed_memory() -> None:
-    """Change the settings of this process, unless the user has chosen any, or there is no glibc."""
+def private_bytes() -> int:
+    """Return the resident memory of this process that belongs to no file, or 0 if it is unknown."""
+    with suppress(OSError):
+        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
+        return (resident - shared) * mmap.PAGESIZE
+    return 0
+
+
+def keep_freed_memory(expected_bytes: int = 0) -> None:
+    """Change the settings of this process, unless the user has chosen any, or there is no glibc.
+
+    Args:
+        expected_bytes: the `private_bytes` of the process that this one replaces.
+    """
     if any(name.startswith(("GLIBC_TUNABLES", "MALLOC_")) for name in os.environ):
         return
     with suppress(OSError, AttributeError):
@@ -40,11 +62,17 @@ def keep_freed_memory() -> None:
 
         if all(libc.mallopt(*setting) for setting in _KEEPING.items()):
             os.register_at_fork(after_in_child=undo)
-            _ask_for_huge_pages(libc)
+            unused = _ask_for_huge_pages(libc)
+            if (num_bytes := expected_bytes - private_bytes()) > _MIN_WARM_BYTES:
+                addresses = unused[: min(num_bytes, free_memory_bytes() // 2)]
+                arguments = libc, addresses
+                threading.Thread(
+                    None, _take_pages, "resilient-heap", arguments, daemon=True
+                ).start()
 
 
-def _ask_for_huge_pages(libc: ctypes.CDLL) -> None:
-    """Enlarge the heap by addresses that get huge pages when they are first used.
+def _ask_for_huge_pages(libc: ctypes.CDLL) -> range:
+    """Enlarge the heap by addresses that get huge pages when they are first used, and return them.
 
     `mallopt` has no setting for huge pages. Addresses cost no memory, but they count against a
     limit of the address space. Linux also refuses to fork if the heap is larger than the memory.
@@ -52,9 +80,21 @@ def _ask_for_huge_pages(libc: ctypes.CDLL) -> None:
     is_strict = Path("/proc/sys/vm/overcommit_memory").read_text().strip() == "2"
     limits = {resource.getrlimit(its)[0] for its in (resource.RLIMIT_AS, resource.RLIMIT_DATA)}
     if is_strict or limits != {resource.RLIM_INFINITY}:
-        return
+        return range(0)
     size = ctypes.c_size_t(min(os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE // 2, _MAX_HUGE_BYTES))
     libc.malloc.restype = ctypes.c_void_p
-    if block := libc.malloc(size):
-        libc.madvise(ctypes.c_void_p(block - block % mmap.PAGESIZE), size, mmap.MADV_HUGEPAGE)
-        libc.free(ctypes.c_void_p(block))
+    if not (block := libc.malloc(size)):
+        return range(0)
+    start = block - block % mmap.PAGESIZE
+    libc.madvise(ctypes.c_void_p(start), size, mmap.MADV_HUGEPAGE)
+    libc.free(ctypes.c_void_p(block))
+    return range(start, start + size.value)
+
+
+def _take_pages(libc: ctypes.CDLL, addresses: range) -> None:
+    """Let the kernel provide these pages. This changes no byte, so they may be in use already."""
+    for start in addresses[::_CHUNK_BYTES]:  # a long call would block `mmap` in other threads
+        if libc.madvise(
+            ctypes.c_void_p(start), ctypes.c_size_t(_CHUNK_BYTES), _MADV_POPULATE_WRITE
+        ):
+            return

@@ -70,7 +70,7 @@ from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
-from resilient.state import blocks
+from resilient.state.keeping.live import FIRST_STEPS
 from resilient.state.objects import fills
 from resilient.state.objects.marks import ATOMS
 from resilient.state.places import checkpoint_writer
@@ -505,7 +505,8 @@ def _state(
     arena = None
     if client is not None and settings.arenas_path and ARENA.is_usable():
         with suppress(OSError):  # as above
-            arena = Arena(NodeArenas(os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)))
+            fd = os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)
+            arena = Arena(NodeArenas(fd, settings.keeper_path))
     return Protected(
         page,
         note=say,
@@ -726,6 +727,8 @@ class _Worker:
             is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
             may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
             self._has_entered |= call is not None and not is_own
+            if is_too_full:
+                self._make_room()
             self._report(start, call, error, harm, reentered=may_retry)
             self._clean_up(call, error, harm)
         else:
@@ -735,6 +738,15 @@ class _Worker:
             if predecessor is not None:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
+
+    def _make_room(self) -> None:
+        """Give up the arenas on a full GPU, because they would fill it in each further attempt."""
+        if torch.cuda.is_initialized():
+            self._distrust_arenas()
+
+    def _distrust_arenas(self) -> None:
+        if (arena := self._context.protected.context.arena) is not None:
+            arena.distrust()
 
     def _note_version(self, version: Version) -> None:
         """Let a section not count as interrupted if the job continues or ends with its version."""
@@ -753,7 +765,7 @@ class _Worker:
         self._prepare(start)
         self._prepare_disk(start, predecessor)
         is_new = context.device is None
-        device = context.device or self._take_device(start.local_rank)
+        device = context.device or self._take_device(start.local_rank, predecessor)
         self._rewind_generators()
         self._watcher.enter(device)
         context.injector.reached("joining", context.step)
@@ -784,19 +796,26 @@ class _Worker:
             predecessor,
             None if context.parallel is None else start.mesh,
         )
-        return TrainCall(context, generation_context, device)
+        call = TrainCall(context, generation_context, device)
+        if device.type == "cpu":
+            call.steps.after_commit.append(self._note_heap)
+        return call
 
-    def _take_device(self, local_rank: int) -> torch.device:
+    def _note_heap(self) -> None:
+        if self._context.protected.live.num_commits <= FIRST_STEPS:
+            self._client.page.set_heap_bytes(heap.private_bytes())
+
+    def _take_device(self, local_rank: int, predecessor: Page | None) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
         preamble.check_nccl(nccl.READ_ONCE)
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
         if device.type == "cpu":
-            heap.keep_freed_memory()
-            blocks.watch_exports()
-        else:
-            self._context.protected.context.arena = None  # it has only host memory
+            heap.keep_freed_memory(predecessor.heap_bytes if predecessor else 0)
+        state = self._context.protected.context
+        if state.arena is not None and not state.arena.serve(device, local_rank):
+            state.arena = None
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
@@ -940,7 +959,7 @@ class _Worker:
         """
         step, persisted = self._context.step, self._persisted_step()
         if info.harm is Harm.HARDWARE:
-            self._context.protected.context.unseal()
+            self._distrust_arenas()
         self._context.protected.rank_state.end_sending()
         self._client.send(
             ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)

@@ -4,15 +4,24 @@ The memory is one sparse file. It is divided into *arenas*, and begins with a re
 them. A record with a *seal* says that the arena has a committed step.
 
 Only the *owner* of an arena writes to it. The owner holds a lock on the record, which the kernel
-releases when no thread of this process can write any more. A sealed arena without an owner is an
-*orphan*. The agent reports it like a memory checkpoint, and state/places/arena.py takes it over.
+releases when no thread of this process can write any more. An arena without an owner is an *orphan*
+if its seal has a checksum. The agent reports it like a memory checkpoint, and state/places/arena.py
+takes it over.
+
+A block on a GPU has a position in its arena, too, but leaves a hole in the file. The *keeper* in
+the agent holds its file descriptor under this position.
 """
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
+import socket
 import struct
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
@@ -21,30 +30,46 @@ MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
 """The distance between two arenas. It is so large that no position is ever needed twice."""
 
+UNSEALED, WITH_CHECKSUM, FOR_REPLICA = range(3)
+"""The kinds of seals. The last one has no checksum, so a replica must vouch for the tensors."""
+
+KEEP, FETCH, FREE = range(3)
+REQUEST, DONE = struct.Struct("3q"), b"."
+"""A request to the keeper has its kind, a start and an end. An empty answer is a refusal."""
+KEEPER_TIMEOUT_S = 10.0
+
 _LOCK = struct.Struct("hhqqi4x")  # `struct flock` of Linux
+_PUNCH_HOLE = 3
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class ArenaRecord(NamedTuple):
-    """The record of an arena. All fields but `is_sealed` stay when the seal is removed.
+    """The record of an arena. The other fields stay when the seal is removed.
 
     Attributes:
+        description_bytes, description_crc: of the description at the start of the arena. No bytes:
+            not even the memory may be used again.
         pid: of the last process that has used the arena. 0: the arena is empty.
-        description_crc, description_bytes: of the description at the start of the arena.
-        checksum: of the tensors.
+        gpu: the local rank whose GPU has blocks of the arena, or -1.
         step, generation, shard, num_shards, sharding_id, num_sections: see `StateCopy`.
     """
 
-    is_sealed: int = 0
+    seal: int = UNSEALED
+    description_bytes: int = 0
     pid: int = 0
     description_crc: int = 0
-    checksum: int = 0
-    description_bytes: int = 0
+    gpu: int = -1
     step: int = 0
     generation: int = -1
     shard: int = 0
     num_shards: int = 0
     sharding_id: int = 0
     num_sections: int = 0
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the arena can prove by itself that it has this step."""
+        return self.seal == WITH_CHECKSUM
 
     @property
     def label(self) -> StateCopy:
@@ -65,11 +90,15 @@ class NodeArenas:
 
     A process loses its locks when it closes any descriptor of the file. So it must have only one
     such object, and must not use Python's `mmap`, which duplicates the descriptor.
+
+    Attributes:
+        keeper_path: the socket of the keeper. "": the arenas have no memory on GPUs.
     """
 
-    def __init__(self, fd: int) -> None:
-        self.fd = fd
+    def __init__(self, fd: int, keeper_path: str = "") -> None:
+        self.fd, self.keeper_path = fd, keeper_path
         self._owned: set[int] = set()
+        self._sweeping = threading.Lock()  # the locks of the records do not tell threads apart
 
     @classmethod
     def create(cls) -> NodeArenas:
@@ -79,7 +108,7 @@ class NodeArenas:
     def records(self) -> dict[int, ArenaRecord]:
         """Return the records of the arenas that are not empty, by index."""
         data = os.pread(self.fd, MAX_ARENAS * _RECORD.size, 0)
-        return {i: ArenaRecord(*its) for i, its in enumerate(_RECORD.iter_unpack(data)) if its[1]}
+        return {i: ArenaRecord(*its) for i, its in enumerate(_RECORD.iter_unpack(data)) if its[2]}
 
     def write(self, index: int, record: ArenaRecord) -> None:
         """Replace a record. A signal cannot leave half of it."""
@@ -91,22 +120,24 @@ class NodeArenas:
 
     def note_reader(self, index: int) -> None:
         """Let `distrust` find an orphan that this process reads. A bad page kills each reader."""
-        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _RECORD.size + 8)
+        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _RECORD.size + 16)
 
-    def distrust(self, pid: int) -> None:
-        """Remove the seal of a process whose end casts doubt on its memory."""
+    def distrust(self, is_doubtful: Callable[[ArenaRecord], bool]) -> None:
+        """Let no later process use the values or the memory of some arenas."""
         for index, record in self.records().items():
-            if record.pid == pid:
-                self.unseal(index)
+            if is_doubtful(record):
+                os.pwrite(self.fd, bytes(16), index * _RECORD.size)
 
-    def claim(self, index: int) -> bool:
-        """Become the owner of an arena, unless another process is. Return whether this one is."""
+    def claim(self, index: int, record: ArenaRecord | None) -> bool:
+        """Become the owner of an arena, if it has none, and still has this record."""
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, index * _RECORD.size)
         except (BlockingIOError, PermissionError):
             return False
         self._owned.add(index)
-        return True
+        if self.records().get(index) != record:
+            self.disown(index)
+        return index in self._owned
 
     def disown(self, index: int) -> None:
         fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, index * _RECORD.size)
@@ -126,3 +157,46 @@ class NodeArenas:
         wish = _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _RECORD.size, 1, 0)
         kind, *_ = _LOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, wish))
         return index in self._owned or kind != fcntl.F_UNLCK
+
+    # ------------------------------------------------------------ memory
+
+    def sweep(self, is_needed: Callable[[ArenaRecord], bool]) -> None:
+        """Free the arenas of dead processes, except for those that are still needed."""
+        with self._sweeping:
+            for index, its in self.abandoned().items():
+                if not (its.description_bytes and is_needed(its)) and self.claim(index, its):
+                    self.unseal(index)
+                    self.free(start_of(index), start_of(index + 1))
+                    self.write(index, ArenaRecord())
+                    self.disown(index)
+
+    def free(self, start: int, end: int) -> None:
+        """Return the memory at these positions. Raise OSError if this system cannot."""
+        if start >= end:
+            return
+        if _libc.fallocate(
+            self.fd, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(end - start)
+        ):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        if self.keeper_path:
+            with suppress(OSError):  # the agent has ended, or the driver hangs
+                self._ask(FREE, start, end)
+
+    def keep(self, start: int, fd: int) -> None:
+        """Let the agent hold the memory of a block on a GPU. Raise OSError if it cannot."""
+        self._ask(KEEP, start, fds=[fd])
+
+    def fetch(self, start: int) -> int:
+        """Return a new descriptor of a block on a GPU. Raise OSError if it is gone."""
+        return self._ask(FETCH, start)[0]
+
+    def _ask(self, kind: int, start: int, end: int = 0, fds: Sequence[int] = ()) -> list[int]:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as keeper:
+            keeper.settimeout(KEEPER_TIMEOUT_S)
+            keeper.connect(self.keeper_path)
+            keeper.bind("")  # an address for the answer
+            socket.send_fds(keeper, [REQUEST.pack(kind, start, end)], fds)
+            answer, received, *_ = socket.recv_fds(keeper, 1, 1)
+        if answer != DONE or (kind == FETCH and not received):
+            raise OSError("resilient-run could not hold a block of GPU memory")
+        return received

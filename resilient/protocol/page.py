@@ -50,7 +50,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _SHARD, _NUM_SHARDS = range(19, 22)
+_IS_ONCE, _SHARD, _NUM_SHARDS, _HEAP_BYTES = range(19, 23)
 
 # Index of the first record. A record has four words: sequence number, step, length, checksum.
 _RECORDS, _RECORD_WORDS = 256, 4
@@ -192,6 +192,14 @@ class Page:
 
     def set_total_steps(self, num_steps: int) -> None:
         self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+
+    @property
+    def heap_bytes(self) -> int:
+        """The private memory with which a rank trains on the CPU, or 0; see process/heap.py."""
+        return self._words[_HEAP_BYTES]
+
+    def set_heap_bytes(self, num_bytes: int) -> None:
+        self._words[_HEAP_BYTES] = num_bytes
 
     def set_once(self, is_once: bool) -> None:
         self._words[_IS_ONCE] = is_once

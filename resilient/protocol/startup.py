@@ -55,6 +55,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         memory_every: the steps between two memory checkpoints. None: the worker chooses them.
         metrics_directory: the directory for the values of `job.log`.
         arenas_path: the file of the `NodeArenas`. "": the ranks do not use it.
+        keeper_path: see `NodeArenas`.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -63,6 +64,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     metrics_directory: str = ""
     verify_every: int = 0
     arenas_path: str = ""
+    keeper_path: str = ""
 
 
 class Handover(msgspec.Struct, frozen=True):

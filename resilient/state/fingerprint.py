@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import io
 from collections.abc import Sequence
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor
 
@@ -19,6 +21,8 @@ at a distance that is a power of two."""
 
 NUM_SAMPLES = 1024
 """The number of elements in the sample of a large tensor, approximately."""
+
+_FEW_ROWS = 8
 
 
 def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[str, int]:
@@ -39,7 +43,7 @@ def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[
             data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
         words = data.view(torch.int64)
         if len(words) > sum(widths):  # else the words are their own sums
-            words = torch.cat([_column_sums(words, its) for its in widths])
+            words = torch.cat([column_sums(words, its) for its in widths])
         by_device.setdefault(data.device, {})[name] = words
     found: dict[str, int] = {}
     for by_name in by_device.values():  # wait for each device only once
@@ -48,11 +52,26 @@ def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[
     return found
 
 
-def _column_sums(words: Tensor, width: int) -> Tensor:
+def column_sums(words: Tensor, width: int) -> Tensor:
+    """Return the sums of the columns if the 64-bit words are read as a matrix with this width."""
     num_rows, num_left = divmod(len(words), width)
-    sums = words[num_left:].view(num_rows, width).sum(0)
-    sums[:num_left].add_(words[:num_left])
+    rows = (words[num_left:] if num_left else words).view(num_rows, width)
+    is_large = words.is_cpu and type(words) is Tensor and num_rows > _FEW_ROWS**2
+    sums = _sum_with_numpy(rows) if is_large else rows.sum(0)
+    if num_left:
+        sums[:num_left].add_(words[:num_left])
     return sums
+
+
+def _sum_with_numpy(rows: Tensor) -> Tensor:
+    """Return `rows.sum(0)`. On one core, NumPy is three times as fast if the rows are long."""
+    # After `rows.numpy()`, the storage could neither be marked nor move.
+    address = rows.const_data_ptr()  # type: ignore[attr-defined]
+    data: Any = (ctypes.c_int64 * rows.numel()).from_address(address)
+    matrix, width = numpy.frombuffer(data, numpy.int64).reshape(rows.shape), rows.size(1)
+    rest, most = numpy.split(matrix, [len(matrix) % _FEW_ROWS])
+    few = most.reshape(-1, _FEW_ROWS * width).sum(0).reshape(-1, width)
+    return torch.from_numpy(few.sum(0) + rest.sum(0))
 
 
 def checksum(tensor: Tensor) -> int:

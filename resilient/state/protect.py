@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumePoint, StateCopy
@@ -135,8 +135,12 @@ class Protected:
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
         self.sections.include(resume_point.version)
-        for param in registry.parameters.values():
+        for param in (params := registry.parameters.values()):
             param.grad = None
+        num_trained = sum(its.numel() for its in params if its.requires_grad)
+        self.context.is_mostly_frozen = not mesh and 4 * num_trained < sum(
+            map(Tensor.numel, params)
+        )
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
         self.rank_state.attach(

@@ -13,7 +13,7 @@ from tests.jobs.recovery.harness import Run
 from tests.support.forms import slow
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
-SCRIPT = Path(__file__).with_name("memory_script.py")
+SCRIPT = Path(__file__).parent / "scripts" / "memory_script.py"
 KILL = "--inject=kill:rank=1,step=5"
 
 

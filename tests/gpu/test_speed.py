@@ -35,7 +35,7 @@ from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.gpu, needs_gpus(2)]
-SCRIPT = Path(__file__).with_name("speed_script.py")
+SCRIPT = Path(__file__).parent / "scripts" / "speed_script.py"
 NUM_RANKS = 2 if IS_EMULATED else torch.cuda.device_count()
 NUM_ROUNDS, NUM_WARM_STEPS, NUM_STEPS = (1, 3, 4) if IS_EMULATED else (4, 20, 60)
 STUDENT_T = 2.45  # for a 95 % interval of the difference between two groups of four jobs

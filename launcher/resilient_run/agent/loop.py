@@ -224,6 +224,7 @@ class Agent:
         script = os.path.basename(self.options.launch.target)
         self.journal.begin(self.options.config, self._start_s, time.time(), script)
         is_fit = loop.create_task(self._wait_fit())  # the zygote imports torch meanwhile
+        is_probed = loop.create_task(self._probe_gpu_memory(is_fit))
         has_copies = loop.create_task(self._start_copies())
         machine = loop.create_task(self.records.read(self.options.machine))
         is_warm = self.pool.open(loop)
@@ -231,6 +232,7 @@ class Agent:
         try:
             await self._wait_for_imports(is_warm)
             await self._wait_for("the health checks of this node to pass", is_fit)
+            await self._wait_for("the probe of --arena", is_probed)
             await self._wait_for("the storage of --checkpoint-copy-to", has_copies)
             await self._wait_for("the machine file", machine)
             if not self._done.done():
@@ -246,6 +248,7 @@ class Agent:
         finally:
             self.reminder.begin("the workers to end, and this node to leave the rendezvous")
             is_fit.cancel()
+            is_probed.cancel()
             has_copies.cancel()
             machine.cancel()
             self.health.stop()
@@ -289,6 +292,10 @@ class Agent:
                 self._lose_zygote(f"{ZYGOTE} should import {modules}, but {is_stuck.result()}")
         finally:
             is_stuck.cancel()
+
+    async def _probe_gpu_memory(self, is_fit: asyncio.Task[None]) -> None:
+        await asyncio.wait([is_fit])  # a long check may need the GPUs for itself
+        await self.pool.probe_gpu_memory()
 
     async def _wait_fit(self) -> None:
         """Wait until the health checks allow this node to train."""
@@ -421,6 +428,8 @@ class Agent:
         """Take in an event of a worker or of this machine."""
         if isinstance(event, ev.NodeTested):
             event = self.health.with_links(event)
+        elif isinstance(event, ev.HealthCheckFailed | ev.HealthRestored):
+            self.pool.note_health(event)
         self.feed(nm.Seen(event))
 
     def _ask_leader(self, request: ev.Event) -> None:

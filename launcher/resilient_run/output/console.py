@@ -382,7 +382,7 @@ def _memory_of(plan: Plan, before: JobState) -> str:
     resume_point, last = plan.resume_point, before.plan
     copies = [its for of_node in before.in_memory.values() for its in of_node]
     if any(its.source == "arena" and resume_point.is_in(its) for its in copies):
-        return "the shards in memory"
+        return "the shards in memory" if resume_point.sharding_id else "the memory of the dead rank"
     in_memory = {its.step for its in copies if its.distance}
     # The state of a living rank is at most one step behind that of a lost rank.
     if resume_point.step in in_memory and resume_point.step < before.committed_step - 1:

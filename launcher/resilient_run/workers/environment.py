@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 
 from resilient.protocol import startup
+from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.model import Member, Plan, Slot
 from resilient_run.network import addresses
 from resilient_run.options import Options
@@ -124,7 +125,7 @@ def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]
 
 
 def of_settings(
-    options: Options, run_directory: str, memory_fd: int, arenas_fd: int
+    options: Options, run_directory: str, memory_fd: int, arenas: NodeArenas
 ) -> dict[str, str]:
     """Return the variable with the `WorkerSettings`, which are the same for all workers."""
     settings = startup.WorkerSettings(
@@ -133,7 +134,8 @@ def of_settings(
         memory_every=options.memory_checkpoint_every,
         metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),
         verify_every=options.verify_every,
-        arenas_path=f"/proc/{os.getpid()}/fd/{arenas_fd}" if options.arena == "yes" else "",
+        arenas_path=f"/proc/{os.getpid()}/fd/{arenas.fd}" if options.arena != "no" else "",
+        keeper_path=arenas.keeper_path,
     )
     return startup.as_variable(settings)
 

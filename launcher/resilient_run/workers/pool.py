@@ -42,10 +42,11 @@ from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.slow_ranks import WorkSummary
 from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.exit_codes import exit_code
+from resilient_run.health.threads import in_thread
 from resilient_run.network.peers import Connection
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
-from resilient_run.workers import diagnostics, environment, probe, stacks
+from resilient_run.workers import diagnostics, environment, gpu_keeper, probe, stacks
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.logs import Logs, WorkerLogs
 from resilient_run.workers.peer_pages import PeerPages
@@ -131,8 +132,7 @@ class WorkerPool:
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
         self._memory, self._arenas = NodeMemory.create(), NodeArenas.create()
-        fds = self._memory.fd, self._arenas.fd
-        self._settings = environment.of_settings(options, logs.run_directory, *fds)
+        self._unfit_gpus: set[int] = set()  # by local rank
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
         self.injected = InjectedFaults(options.injections)
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
@@ -564,9 +564,8 @@ class WorkerPool:
         event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
         event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
         self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
-        if status == -signal.SIGBUS and process.pid:  # the kernel reports a bad page in this way
-            self._arenas.distrust(process.pid)
-        self._report_memory_checkpoints()
+        # The kernel reports a bad page with SIGBUS.
+        self._distrust_arenas(process.pid if status == -signal.SIGBUS else None)
         self.injected.on_exit(process.page)
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -701,6 +700,35 @@ class WorkerPool:
         written = self._memory.persisted_step
         return written if written > (known or 0) else known
 
+    @property
+    def _settings(self) -> dict[str, str]:
+        memory = self._memory.fd, self._arenas
+        return environment.of_settings(self.options, self.logs.run_directory, *memory)
+
+    async def probe_gpu_memory(self) -> None:
+        """Let the arenas have GPU memory if the user wants this, and if it works here."""
+        if self.options.arena != "yes":
+            return
+        try:
+            if keeper := await asyncio.wrap_future(in_thread(gpu_keeper.start_if_possible)):
+                self._arenas.keeper_path = keeper.path
+        except OSError as error:
+            self._say(f"--arena is off, because GPU memory does not outlive its process: {error}")
+
+    def note_health(self, event: ev.HealthCheckFailed | ev.HealthRestored) -> None:
+        """Give up the arenas on a GPU for as long as it fails its health checks."""
+        self._unfit_gpus.discard(event.slot.local_rank)
+        if isinstance(event, ev.HealthCheckFailed):
+            self._unfit_gpus.add(event.slot.local_rank)
+            self._distrust_arenas()
+
+    def _distrust_arenas(self, pid: int | None = None) -> None:
+        """Give up the arenas of this process and of unfit GPUs, and report those that are left."""
+        self._arenas.distrust(lambda its: its.pid == pid or its.gpu in self._unfit_gpus)
+        if self._arenas.keeper_path:  # a descriptor would prevent the reset of its GPU
+            in_thread(lambda: self._arenas.sweep(lambda record: True))
+        self._report_memory_checkpoints()
+
     def _report_memory_checkpoints(self) -> None:
         """Report the checkpoints and the orphans of this node, if they have changed."""
         if self._is_closed:
@@ -806,7 +834,7 @@ class WorkerPool:
         generation, first = plan.generation, plan.resume_point.step
         labels = [its for its in labels if its.generation == generation or its.step <= first]
         on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
-        return NodeCopies(generation, labels, on_disk, not all(its.is_sealed for its in records))
+        return NodeCopies(generation, labels, on_disk, not all(its.seal for its in records))
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

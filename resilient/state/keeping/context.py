@@ -40,6 +40,7 @@ class RankContext:
         options: of each rank.
         places: the node and the shard of each rank.
         has_replicas: another rank has the shard of this one.
+        is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
     """
 
     page: Page | None
@@ -61,6 +62,7 @@ class RankContext:
     options: Sequence[RankOptions] = ()
     places: Sequence[tuple[int, int]] = ()
     has_replicas: bool = False
+    is_mostly_frozen: bool = False
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""
@@ -119,6 +121,17 @@ class RankContext:
         """Wait for copies that are still being made, because the state is about to change."""
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.wait_for_copies()
+
+    @property
+    def trains_in_arena(self) -> bool:
+        """Whether the tensors move into the arena.
+
+        With DiLoCo, they never have a committed step. With `--verify-every`, memory is under
+        suspicion, and must not pass to a replacement. Frozen weights would be read in each commit
+        and copied in each fork, although a memory checkpoint needs neither.
+        """
+        is_unfit = self.local_group is not None or self.verify_every or self.is_mostly_frozen
+        return self.arena is not None and not is_unfit
 
     def unseal(self) -> None:
         """Note that the arena no longer has a committed step."""

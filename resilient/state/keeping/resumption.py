@@ -78,8 +78,7 @@ class Resumption:
         old_id = None if is_initial else (on_disk or point).sharding_id
         if point.kind is not ResumeKind.MEMORY:
             self._sources.give_up()
-        if context.arena is not None:
-            context.arena.sweep(lambda label: label.version == point.version)
+            self._sweep()  # before the state is read
         if is_initial:  # other ranks have step 0 after the next collective
             rank_state.begin()
         registry, owners = self._find_owners(registry, on_disk)
@@ -90,7 +89,11 @@ class Resumption:
             shards = restoration.shards_to_read(on_disk.num_shards)
             holdings.copies = copies_in(self._read(shards, registry))
         holdings.record = None if is_initial else self._find_record(predecessor)
+        if context.arena is not None:
+            wanted = restoration.placement.state_copy(point.step, "arena", point.num_sections)
+            holdings.has_inherited = context.arena.inherit(wanted)
         restoration.describe(options, holdings)
+        self._sweep()  # each rank has taken the memory that it wants
         context.agree(restoration.options)
         context.divide(restoration.placement, restoration.shards)
         if (checkpoints := context.memory_checkpoints) is not None:
@@ -104,6 +107,10 @@ class Resumption:
         self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
+
+    def _sweep(self) -> None:
+        if (arena := self._context.arena) is not None:
+            arena.sweep(lambda label: label.version == self._context.resume_point.version)
 
     def settle(self, resume_point: ResumePoint) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective."""

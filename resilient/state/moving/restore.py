@@ -20,18 +20,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
+from torch import Tensor
 
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import DISTANCES, StateCopy
 from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
-from resilient.state.blocks import is_own_memory
+from resilient.state.blocks.storages import is_own_memory
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, gather_distinct
-from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
+from resilient.state.manifest import Entry, Manifest, Mesh, Placement, StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.routes import (
@@ -42,7 +44,7 @@ from resilient.state.moving.routes import (
     with_one_reader,
 )
 from resilient.state.moving.sharding import Layouts, divide, exchange
-from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
+from resilient.state.moving.transfer import Link, Memory, OldValues, copy_parts, new_memory
 from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
@@ -84,7 +86,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
-        shard, is_sealed: see `Holdings`.
+        shard, is_sealed, has_inherited: see `Holdings`.
         labels: the fields of the label of each of its copies.
         division: that of its parts. None: it has none, or this does not matter.
         place: the mesh and the rank for which its record was made. None: it has none.
@@ -96,14 +98,19 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     orders: list[int]
     shard: int
     is_sealed: bool
+    has_inherited: bool
     labels: tuple[tuple[Any, ...], ...]
     division: StateDivision | None
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
 
 
-class Orphans(Protocol):
+class ArenaInRestore(Protocol):
     """The methods of `Arena` that a restore needs besides those of any source."""
+
+    reused: set[str]
+
+    def place(self, name: str, tensor: Tensor) -> None: ...
 
     def open(self, label: StateCopy, *, adopts: bool = False) -> Part: ...
 
@@ -117,20 +124,24 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
-        orphans: the source of the copies in arenas, if there is one.
+        arena: that of this process, if it has one.
         copies: for the label of each part, a function that returns the part.
         shard: the shard with which the process has trained, even if its tensors are gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
         is_sealed: see `CommittedState`.
+        has_inherited: the result of `Arena.inherit`.
+        trains_in_arena: see `RankContext`.
     """
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
-    orphans: Orphans | None = None
+    arena: ArenaInRestore | None = None
     copies: dict[StateCopy, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
     is_sealed: bool = False
+    has_inherited: bool = False
+    trains_in_arena: bool = False
 
 
 class Restoration:
@@ -224,7 +235,15 @@ class Restoration:
         if self._old_id and not self.placement.has_mesh and labels:
             part = next(iter(holdings.copies.values()))()
             division = part.manifest.placement.division
-        own = _Report(options, *optimizers, holdings.shard, holdings.is_sealed, labels, division)
+        own = _Report(
+            options,
+            *optimizers,
+            holdings.shard,
+            holdings.is_sealed,
+            holdings.has_inherited,
+            labels,
+            division,
+        )
         if holdings.record:
             record = record_of(holdings.record)
             place = record.layout, record.rank
@@ -305,7 +324,7 @@ class Restoration:
         if self._has_new_boxes:
             part = self._assemble(parts, max(map(max, chosen.values())), holdings.give_up, note)
         else:
-            part = self._get_whole(parts, chosen, holdings.give_up_own)
+            part = self._get_whole(parts, chosen, holdings)
             self._take_owners(part.manifest.placement.owners)
         part = without(part, self._registry.of_some - self._registry.objects.keys())
         snapshot = self._load(part, may_lack=is_start or not step)
@@ -317,15 +336,15 @@ class Restoration:
         self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
     ) -> Part:
         """Return a part that this rank gives. It takes an arena over if it wants this shard."""
-        if label.source != "arena" or holdings.orphans is None:
+        if label.source != "arena" or holdings.arena is None:
             return holdings.copies[label]()
         for rank, its in (pair for givers in chosen.values() for pair in givers.items()):
             if its.is_live and not self._reports[rank].is_sealed:
-                holdings.orphans.refuse()
+                holdings.arena.refuse()
                 text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
                 raise CheckpointMissing(text, step=its.step)
         wanted = self.placement.sharding_id, self.placement.shard
-        return holdings.orphans.open(label, adopts=(label.sharding_id, label.shard) == wanted)
+        return holdings.arena.open(label, adopts=(label.sharding_id, label.shard) == wanted)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
@@ -392,10 +411,10 @@ class Restoration:
         self,
         parts: dict[int, Part],
         chosen: Mapping[int, Mapping[int, StateCopy]],
-        give_up_own: Callable[[], None],
+        holdings: Holdings,
     ) -> Part:
         """Return the old part with which this rank continues, if nothing has to be cut."""
-        wanted, memory_for = self.shards, self._registry.memory_for
+        wanted, memory_for = self.shards, partial(self._memory_for, holdings)
         if not self.placement.has_mesh:
             heirs = {}
             if self._old_id and len(chosen) != len(self.shards):
@@ -410,9 +429,9 @@ class Restoration:
             part = self._copy_in_groups(parts.get(0), chosen[0], memory)
         else:
             holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-            part = self._copy(parts, holders, wanted, memory)
+            part = self._copy(parts, holders, wanted, memory, holdings.arena)
         if sends_own and not (offer and offer.is_live):
-            give_up_own()
+            holdings.give_up_own()
             if self.placement.has_mesh or len(chosen) == len(self.shards):  # else see `_spread`
                 parts.clear()
         if offer and not offer.is_live:  # the optimizers must not write to a checkpoint
@@ -421,6 +440,12 @@ class Restoration:
             copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in foreign}
             return part._replace(tensors=part.tensors | copies)
         return part
+
+    def _memory_for(self, holdings: Holdings, key: str, entry: Entry) -> Tensor:
+        tensor = self._registry.memory_for(key, entry)
+        if holdings.arena and holdings.trains_in_arena and entry.kind in ("parameters", "states"):
+            holdings.arena.place(key, tensor)
+        return tensor
 
     def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
         """Return the ranks that give each shard, with the labels of their copies."""
@@ -450,6 +475,7 @@ class Restoration:
         holders: Mapping[int, Sequence[int]],
         wanted: Sequence[int],
         memory: Memory,
+        arena: ArenaInRestore | None = None,
     ) -> Part:
         """Give each rank the whole part that it wants, and return that of this rank.
 
@@ -458,9 +484,11 @@ class Restoration:
             holders: the ranks that have each shard.
             wanted: the shard of each rank.
         """
+        successors = {rank for rank, its in enumerate(self._reports) if its.has_inherited}
+        old = OldValues(successors, arena.reused if arena else ())
         parts, rounds = dict(parts), rounds_of(holders, wanted, self._nodes)
         for routes in rounds:
-            parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
+            parts |= copy_parts(parts, routes, self._link, memory, self._nodes, old)
         if rounds:
             self._link.confirm()
         return parts[wanted[self._rank]]

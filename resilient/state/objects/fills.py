@@ -34,7 +34,7 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
-from resilient.state.blocks import block_of, may_move
+from resilient.state.blocks.storages import extent_of, may_move
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS
@@ -364,14 +364,15 @@ def take_over(new: Tensor, old: Tensor) -> None:
     """
     new, old = local_tensor(new), local_tensor(old)
     mine, theirs = plain_storage(new), plain_storage(old)
-    if mine is not None and theirs is not None and (block := block_of(theirs)) is not None:
-        is_alike = new.is_cpu and (_View.of(new), mine.nbytes()) == (_View.of(old), block.num_bytes)
-        if is_alike and (mine in _unread or may_move(mine)):
-            swap_memory(mine, block.storage())  # the padding of FSDP2 comes along
+    extent = None if theirs is None else extent_of(theirs)
+    if mine is not None and theirs is not None and extent is not None:
+        is_alike = _View.of(new) == _View.of(old) and extent.fits(mine)
+        if is_alike and theirs.resizable() and (mine in _unread or may_move(mine)):
+            extent.give_to(mine)  # the padding of FSDP2 comes along
             _pending.pop(mine, None)
     if mine is not None and mine is not theirs and mine in _unread:
         is_alike = (new.device, _View.of(new)) == (old.device, _View.of(old))
-        if is_alike and theirs is not None and theirs.resizable() and _covers(old):
+        if is_alike and theirs is not None and not extent and theirs.resizable() and _covers(old):
             swap_memory(mine, theirs)
             swap_memory(theirs, mine[:])  # this slice is not resizable, so nobody takes it again
             _pending.pop(mine, None)

@@ -30,11 +30,14 @@ class Usage(ctypes.Structure):
 
 
 def usages(directory):
-    """Return (pid, usage) for each process that has used the GPUs of this EMULATOR_DIR."""
-    found = []
+    """Return (pid, usage) for each process that has used the GPUs of this EMULATOR_DIR.
+
+    Each allocation that processes can share counts as a process with the pid 0.
+    """
+    found, size = [], ctypes.sizeof(Usage)
     for name in os.listdir(directory):
         with open(os.path.join(directory, name), "rb") as file:
-            data = file.read().ljust(ctypes.sizeof(Usage), b"\0")  # the file may be new
+            data = file.read(size).ljust(size, b"\0")  # the file may be new
         found.append((int(name.partition("-")[0]), Usage.from_buffer_copy(data)))
     return found
 
@@ -47,6 +50,8 @@ def activate():
 
 class _TorchFinder:
     def find_spec(self, name, path=None, target=None):
+        if name == "resilient.cuda_driver":  # a process without torch opens the driver
+            ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
         spec = PathFinder.find_spec(name, path) if name == "torch" else None
         if spec is not None:
             execute = spec.loader.exec_module

@@ -71,15 +71,20 @@ void start_thread(Work work) {
   pthread_sigmask(SIG_SETMASK, &old, nullptr);
 }
 
+// Returns a new locked file in EMULATOR_DIR, or -1 if there is no such directory.
+int create_usage_file(int pid) {
+  const char* directory = getenv("EMULATOR_DIR");
+  if (!directory) return -1;
+  std::string path = std::string(directory) + "/" + std::to_string(pid) + "-XXXXXX";
+  int fd = mkostemp(path.data(), O_CLOEXEC);
+  if (fd < 0 || flock(fd, LOCK_EX) || ftruncate(fd, sizeof(Usage))) perror(directory), abort();
+  return fd;
+}
+
 // Maps the usage of this process. In EMULATOR_DIR, it is a file that other processes can read. The
 // file is locked until the process ends or calls exec, which is when a driver frees its memory.
 Usage* map_usage() {
-  int fd = -1;
-  if (const char* directory = getenv("EMULATOR_DIR")) {
-    std::string path = std::string(directory) + "/" + std::to_string(getpid()) + "-XXXXXX";
-    fd = mkostemp(path.data(), O_CLOEXEC);
-    if (fd < 0 || flock(fd, LOCK_EX) || ftruncate(fd, sizeof(Usage))) perror(directory), abort();
-  }
+  int fd = create_usage_file(getpid());
   int flags = fd < 0 ? PRIVATE_MEMORY : MAP_SHARED;
   return (Usage*)mmap(nullptr, sizeof(Usage), PROT_READ | PROT_WRITE, flags, fd, 0);
 }
@@ -464,6 +469,70 @@ int cuDevicePrimaryCtxGetState(int device, unsigned*, int* is_active) {
 int cuCtxGetCurrent(void** context) {
   return *context = usage && usage->has_context[current_gpu()] ? usage : nullptr, 0;
 }
+int cuInit(unsigned) { return status(); }
+int cuDeviceGet(int* device, int index) { return *device = index, 0; }
+int cuDevicePrimaryCtxRetain(void** context, int device) {
+  return *context = usage, cudaSetDevice(device);
+}
+int cuCtxSetCurrent(void*) { return 0; }
+int cuCtxSynchronize() { return cudaDeviceSynchronize(); }
+int cuMemcpyHtoD_v2(void* to, const void* from, size_t num_bytes) {
+  return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
+}
+int cuMemcpyDtoH_v2(void* to, const void* from, size_t num_bytes) {
+  return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
+}
+
+// Memory that processes can share is a usage file with the bytes after its first page, and a handle
+// is a descriptor of it. So it counts as used while any process has a descriptor or a mapping.
+constexpr size_t GRANULARITY = 2 << 20, FIRST_BYTE = 1 << 16;
+int cuMemGetAllocationGranularity(size_t* num_bytes, const void*, int) {
+  return *num_bytes = GRANULARITY, status();
+}
+int cuMemCreate(uint64_t* handle, size_t num_bytes, const int* properties, uint64_t) {
+  if (cudaError_t error = status()) return error;
+  if (!num_bytes || num_bytes % GRANULARITY) return cudaErrorInvalidValue;
+  int gpu = visible_gpus.at(properties[3]);
+  if (used_bytes(gpu) + int64_t(num_bytes) > capacity_bytes()) return cudaErrorMemoryAllocation;
+  int fd = create_usage_file(0);
+  *handle = fd = fd < 0 ? memfd_create("emulated-gpu", MFD_CLOEXEC) : fd;
+  Usage its{};
+  its.used_bytes[gpu] = num_bytes;
+  if (write(fd, &its, sizeof its) < 0 || ftruncate(fd, FIRST_BYTE + num_bytes)) abort();
+  return 0;
+}
+int cuMemRelease(uint64_t handle) { return close(handle) ? cudaErrorInvalidValue : 0; }
+int cuMemExportToShareableHandle(int* fd, uint64_t handle, int, uint64_t) {
+  return (*fd = dup(handle)) < 0 ? cudaErrorInvalidValue : 0;
+}
+int cuMemImportFromShareableHandle(uint64_t* handle, void* fd, int) {
+  if (cudaError_t error = status()) return error;
+  return int(*handle = fcntl(intptr_t(fd), F_DUPFD_CLOEXEC, 0)) < 0 ? cudaErrorInvalidValue : 0;
+}
+int cuMemAddressReserve(uintptr_t* address, size_t num_bytes, size_t, uintptr_t, uint64_t) {
+  static std::atomic<uintptr_t> next = BASE + SPAN / 2;  // cudaMalloc has the first half
+  return *address = next.fetch_add(num_bytes + GRANULARITY), 0;
+}
+int cuMemAddressFree(uintptr_t, size_t) { return 0; }
+int cuMemMap(void* address, size_t num_bytes, size_t, uint64_t handle, uint64_t) {
+  if (lseek(handle, 0, SEEK_END) != off_t(FIRST_BYTE + num_bytes)) return cudaErrorNotSupported;
+  int flags = MAP_FIXED | (setting("EMULATOR_FORGETS", 0) ? MAP_PRIVATE : MAP_SHARED);
+  void* bytes = mmap(bytes_of(address), num_bytes, PROT_NONE, flags, handle, FIRST_BYTE);
+  return madvise(bytes, num_bytes, MADV_DONTFORK) ? cudaErrorInvalidValue : 0;
+}
+int cuMemSetAccess(void* address, size_t num_bytes, const int* access, size_t) {
+  Lock lock(mutex);
+  blocks[uintptr_t(address)] = {num_bytes, access[1]};
+  return mprotect(bytes_of(address), num_bytes, access[2]) ? cudaErrorInvalidValue : 0;
+}
+// Unlike cudaFree, this does not wait. So queued work that uses the memory crashes.
+int cuMemUnmap(void* address, size_t num_bytes) {
+  Lock lock(mutex);
+  blocks.erase(uintptr_t(address));
+  mmap(bytes_of(address), num_bytes, PROT_NONE, PRIVATE_MEMORY | MAP_FIXED, -1, 0);
+  return 0;
+}
+
 static int not_supported() { return cudaErrorNotSupported; }
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function, unsigned,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import traceback
+import warnings
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -13,7 +14,8 @@ import torch
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.protocol.arenas import NodeArenas, start_of
 from resilient.protocol.model import StateCopy
-from resilient.state.blocks import is_own_memory, watch_exports
+from resilient.state.blocks.storages import extent_of, is_own_memory, watch_addresses
+from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
 from resilient.state.objects.fills import take_over
 from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
@@ -111,7 +113,7 @@ def test_a_doubtful_arena_is_refused_and_freed(node, damage):
             "exchange": lambda: words[:2].copy_(words[:2].flip(0)),
             "description": lambda: os.pwrite(node.fd, b"?", start_of(0) + 20),
             "unseal": arena.unseal,
-            "distrust": lambda: node.distrust(os.getpid()),
+            "distrust": lambda: arena.distrust(),
         }[damage]()
         return state
 
@@ -135,6 +137,28 @@ def test_a_survivor_notices_other_values_but_not_other_memory(node):
     in_killed_process(node, check)
 
 
+def test_neither_marks_nor_the_seals_of_a_replica_read_the_memory(node):
+    def watch(arena: Arena) -> None:
+        watch_addresses()
+        state = {"large": tensors()["large"]}
+        committed = CommittedState(StateSnapshot(LABEL.step, parameters=state))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(torch.Tensor, "sum", None)
+            arena.seal_for_replica(LABEL, state)
+            arena.renew(8)
+            for use, written in (torch.Tensor.max, NOTHING), (torch.Tensor.neg_, PARAMETERS):
+                committed.mark()
+                use(state["large"].data)
+                assert committed.take_marks() == written and arena.moved_bytes == LARGE_BYTES
+        array = state["large"].numpy()
+        committed.mark()
+        array[5] = 1  # no mark can show this write
+        assert committed.take_marks() == PARAMETERS
+
+    in_killed_process(node, watch)
+    assert node.abandoned() and not node.orphans()
+
+
 def test_replaced_tensors_do_not_leak(node):
     def replace(arena: Arena) -> None:
         for _ in range(10):
@@ -142,7 +166,7 @@ def test_replaced_tensors_do_not_leak(node):
         assert arena.moved_bytes < 2 * LARGE_BYTES  # they are copied instead
         for _ in range(10):
             state = sealed(arena, sealed(arena, tensors()))
-            assert not state["large"].untyped_storage().resizable()
+            assert extent_of(state["large"].untyped_storage())
         assert used_bytes(node) < 1.1 * LARGE_BYTES
 
     in_killed_process(node, replace)
@@ -155,6 +179,9 @@ def test_a_script_may_keep_an_array_or_resize_a_storage(node):
         assert array[0] == 5
         state["padded"].untyped_storage().resize_(100_000)
         assert torch.equal(state["padded"], tensors()["padded"])
+        grown = sealed(arena, {"grown": torch.ones(9000)})["grown"]
+        assert extent_of(grown.untyped_storage()) and grown.resize_(99_000)[:9000].eq(1).all()
+        assert not extent_of(grown.untyped_storage())
         arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 2
         with pytest.raises(CheckpointError, match=r"^large .* NumPy"):
             sealed(arena, state)
@@ -165,16 +192,31 @@ def test_a_script_may_keep_an_array_or_resize_a_storage(node):
 
 def test_memory_that_others_use_does_not_move(node):
     def share(arena: Arena) -> None:
-        watch_exports()
+        watch_addresses()
         state = {"shared": torch.ones(9000).share_memory_(), "exported": torch.ones(9000)}
         state["beside"], gradients = torch.ones(2, 9000)
         imported = torch.from_dlpack(state["exported"])
+        address = state.setdefault("pointed to", torch.ones(9000)).data_ptr()
+        part = state.setdefault("sliced", torch.ones(9000)).untyped_storage()[:8]
+        start = state.setdefault("storage", torch.ones(9000)).untyped_storage().data_ptr()
         sealed(arena, state)
         gradients.zero_()
+        assert (state["sliced"].data_ptr(), state["storage"].data_ptr()) == (part.data_ptr(), start)
+        assert state["pointed to"].data_ptr() == address
         assert state["shared"].is_shared() and imported.data_ptr() == state["exported"].data_ptr()
         assert not arena.has_changed(state)
 
     in_killed_process(node, share)
+
+
+def test_the_compiler_does_not_see_the_watch(node):
+    def compile_exports(arena: Arena) -> None:
+        watch_addresses()
+        warnings.filterwarnings("error", "Dynamo does not know")
+        broken = torch.compile(lambda x: x + x.data_ptr() % 2, backend="eager")
+        assert broken(torch.ones(1)) == 1
+
+    in_killed_process(node, compile_exports)
 
 
 def test_a_forked_child_has_the_values_of_its_moment(node):

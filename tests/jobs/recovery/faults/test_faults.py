@@ -377,9 +377,9 @@ def test_below_the_minimum_the_job_stops(launch):
 @pytest.mark.parametrize("kind", ["raise", "stop", gpu_sample("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state. After every other fault, it has only the
-    checkpoint in the memory of the node."""
+    checkpoint in the memory of the node, because it has no arena here."""
     options = (f"--inject={kind}:rank=0,step=15", *([HANG] if kind in HANGS else []))
-    run = recovered(launch, unbroken, *options, num_ranks=1)
+    run = recovered(launch, unbroken, *options, "--arena=no", num_ranks=1)
     steps = {plan.resume_point.step for plan in run.plans()}
     assert steps & ({15} if kind == "raise" else {9, 12}), run.text()
 

@@ -18,6 +18,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
+from resilient.state.boxes import size_of
+from resilient.state.moving import transfer
+from resilient.state.places.arena import MIN_BLOCK_BYTES
+from resilient.torch_private.tensors import assert_on_device, local_tensor
 from tests.support.waiting import wait_at_gate
 
 WIDTH, BATCH_SIZE, NUM_STEPS = 12, 4, 14
@@ -61,6 +65,16 @@ FAULTS = [fault.split(":") for fault in ARGS.fault]
 # Without copies in memory, a rank needs no other one between its backward pass and the next batch.
 PARALLEL = resilient.Parallel(shard_data=2 if ARGS.replicas else True, copy_every=0)
 ASIDE: Any = None
+LARGE_RECEIVED: list[int] = []
+
+
+def count_received(plan: Any, *args: Any, carry_out: Any = transfer.carry_out) -> Any:
+    sizes = (4 * size_of(its.box) for its in plan.receives)
+    LARGE_RECEIVED.extend(size for size in sizes if size >= MIN_BLOCK_BYTES)
+    return carry_out(plan, *args)
+
+
+transfer.carry_out = count_received
 
 
 def note(name: str, text: str) -> None:
@@ -91,7 +105,14 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         paths = [ARGS.out / f"committed-{rank}-{job.step}" for rank in range(job.world_size)]
         paths += [ARGS.out / f"written-{1 - job.rank}"] if job.step == ARGS.write else []
         wait_at_gate(lambda: all(map(Path.exists, paths)))
-    if kind.endswith("bus"):
+    if kind.startswith("next-") and job.device.type == "cuda":
+        torch.cuda.synchronize()  # a seal is void until the GPU has reached it
+    if "wild" in kind:
+        local_tensor(next(iter(job._call.context.protected.live.tensors().values()))).data[0] += 1
+    if kind.endswith("assert"):
+        assert_on_device(torch.zeros(1, device=job.device))
+        torch.cuda.synchronize()
+    elif kind.endswith("bus"):
         os.kill(os.getpid(), signal.SIGBUS)
     elif kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
@@ -119,6 +140,7 @@ def build(job: resilient.Job) -> nn.Module:
 def main(job: resilient.Job) -> None:
     global ASIDE
     ASIDE = dist.new_group()
+    is_new = not job._call.context.protected.context.options
     modules = {"model": build(job)} | ({"average": build(job)} if ARGS.average else {})
     model = modules["model"]
     optimizer = Momentum(model.parameters(), lr=0.05)
@@ -127,6 +149,8 @@ def main(job: resilient.Job) -> None:
     if job.step == 0:
         torch.manual_seed(50 + job.rank)
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    if is_new and job.generation and (arena := job._call.context.protected.context.arena):
+        note("copied-bytes", f"{arena.moved_bytes + sum(LARGE_RECEIVED)}")
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
     job._call.steps.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("shard_script.py")
 NO_COPIES, ALL_COPIES = "--memory-checkpoint-every=0", "--memory-checkpoint-every=1"
+LARGE = "--hidden=1001"  # the weights move into the arena, and one shard has padding
 
 
 @pytest.fixture
@@ -32,9 +33,8 @@ def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPI
     expected = whole(*more, num_ranks=num_ranks)
     arguments = (*more, *(f"--fault={fault}" for fault in faults))
     # The search for hangs would open a gate at which a fault waits in vain, and hide this.
-    job = launch(
-        copies, "--hang-timeout=off", script=SCRIPT, arguments=arguments, num_ranks=num_ranks
-    )
+    options = copies, "--hang-timeout=off", *(["--arena=yes"] if LARGE in more else [])
+    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
     run = job.wait()
     assert run.code == 0, run.text()
     struck = {int(path.name.split("-")[2]) for path in run.out.glob("struck-*")}
@@ -68,18 +68,35 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
             assert resume_point["step"] == step, (at, resume_point)
 
 
-LARGE = "--hidden=1001"  # the weights move into the arena, and one shard has padding
+def large_bytes_copied(run: Run) -> list[int]:
+    """Return how much of its large tensors each replacement has received or copied."""
+    return list(map(int, (run.out / "copied-bytes").read_text().split()))
 
 
-@pytest.mark.cpu_only
+@pytest.mark.cpu_only  # tests/gpu/test_arena.py adds a sticky error
 def test_a_shard_outlives_its_process(launch, whole):
     faults = ("next-kill:batch:1:3", "kill:before:1:5", "kill:before:0:7", "next-kill:batch:all:9")
     run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
     assert [point["step"] for point in resume_points_of(run)] == [3, 5, 7, 9]
+    assert large_bytes_copied(run) == [0] * 5
+
+
+@pytest.mark.parametrize(("replicas", "num_ranks"), [("ddp", 2), slow("hsdp", 4)])
+def test_a_replica_vouches_for_the_memory_of_a_dead_rank(launch, whole, replicas, num_ranks):
+    faults = ("next-kill:batch:0:3", "next-wild-kill:batch:0:5", "next-kill:batch:0:11")
+    more = LARGE, f"--replicas={replicas}"
+    run = broken(launch, whole, num_ranks, *faults, more=more, copies=NO_COPIES)
+    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 11]
+    assert list(map(bool, large_bytes_copied(run))) == [False, True, False]
+
+
+def test_a_single_rank_repeats_no_step(launch, whole):
+    more = LARGE, "--replicas=ddp"
+    run = broken(launch, whole, 1, "next-kill:before:0:7", more=more, copies=NO_COPIES)
+    assert resume_points_of(run)[0]["step"] == 7 and large_bytes_copied(run) == [0]
 
 
 @pytest.mark.slow
-@pytest.mark.cpu_only
 @pytest.mark.parametrize(
     ("fault", "write", "steps"),
     [
@@ -92,7 +109,13 @@ def test_a_shard_outlives_its_process(launch, whole):
 def test_a_shard_that_may_be_torn_is_not_used(launch, whole, fault, write, steps):
     more = LARGE, f"--write={write}"
     arguments = (*more, f"--fault={fault}")
-    job = launch("--memory-checkpoint-every=8", script=SCRIPT, arguments=arguments, num_ranks=2)
+    job = launch(
+        "--memory-checkpoint-every=8",
+        "--arena=yes",
+        script=SCRIPT,
+        arguments=arguments,
+        num_ranks=2,
+    )
     run = job.wait()
     assert run.code == 0 and "Traceback" not in run.stderr, run.text()
     assert [point["step"] for point in resume_points_of(run)] == steps, run.text()

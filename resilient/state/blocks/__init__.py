@@ -1,0 +1,1 @@
+"""Memory for tensors that outlives its process. Begin to read at storages.py."""

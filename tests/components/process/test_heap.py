@@ -1,0 +1,32 @@
+"""A replacement has the pages of its first step before this step."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import pytest
+
+from tests.support.commands import run
+
+PROGRAM = """
+import sys, threading
+from resilient.process import heap
+heap.keep_freed_memory(heap.private_bytes() + (int(sys.argv[1]) << 20))
+for thread in set(threading.enumerate()) - {threading.current_thread()}:
+    thread.join()
+before = heap.private_bytes()
+gradients = [b"x" * (10 << 20) for _ in range(8)]
+print(heap.private_bytes() - before >> 20)
+"""
+
+
+@pytest.mark.skipif(
+    tuple(map(int, os.uname().release.split(".")[:2])) < (5, 14), reason="needs Linux 5.14"
+)
+def test_the_expected_memory_is_not_fresh():
+    cold, warm = (
+        int(run([sys.executable, "-c", PROGRAM, mib], capture_output=True, check=True).stdout)
+        for mib in ("0", "90")
+    )
+    assert warm < 5 and cold > 70

@@ -1,0 +1,108 @@
+"""With `--arena yes`, the state on a GPU outlives its process.
+
+The emulator assumes that exported memory survives. So only real GPUs can show this.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from resilient_run.workers import gpu_keeper
+from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.jobs.recovery.harness import assert_same_state
+from tests.jobs.recovery.sharding import test_shards as shards
+from tests.jobs.recovery.sharding.test_shards import LARGE, NO_COPIES, SCRIPT, whole
+
+__all__ = ["whole"]  # the fixture
+
+pytestmark = pytest.mark.gpu
+ON = "--arena=yes"
+
+SET_UP = """
+        from resilient.errors import CheckpointError, CheckpointMissing
+        from resilient.protocol.arenas import NodeArenas
+        from resilient.state.places import arena as module
+        from resilient_run.workers.gpu_keeper import GpuKeeper
+        from tests.components.state.places.test_arena import LABEL, in_killed_process, sealed
+        node, gpu, MIB = NodeArenas.create(), torch.device("cuda", 0), 1 << 20
+        node.keeper_path = GpuKeeper().path
+        def begin(arena):
+            assert arena.serve(gpu, 0)
+            large = {str(i): torch.ones(MIB, device=gpu) for i in range(4)}
+            return large | {"small": torch.ones(3, device=gpu), "step": torch.tensor(7)}
+        def free_bytes():
+            torch.cuda.empty_cache()
+            return torch.cuda.mem_get_info()[0]
+"""
+
+
+@needs_gpus(2)
+def test_a_shard_survives_a_kill_a_sticky_error_and_the_death_of_all_ranks(launch, whole):
+    faults = ("next-kill:before:1:3", "next-assert:before:0:6", "next-kill:batch:all:9")
+    run = shards.broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
+    assert [point["step"] for point in shards.resume_points_of(run)] == [3, 6, 9]
+    assert shards.large_bytes_copied(run) == [0] * 4
+
+
+@only_emulated
+def test_the_probe_finds_a_driver_that_loses_the_memory(monkeypatch):
+    monkeypatch.setenv("EMULATOR_FORGETS", "1")
+    with pytest.raises(OSError, match="other values"):
+        gpu_keeper.start_if_possible()
+
+
+@only_emulated
+@pytest.mark.slow
+def test_a_job_continues_without_an_arena_then(launch, whole):
+    arguments = LARGE, "--fault=kill:before:1:11"
+    options = ON, "--memory-checkpoint-every=8"
+    env = {"EMULATOR_FORGETS": "1"}
+    run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2, env=env).wait()
+    assert run.code == 0 and run.stderr.count("--arena is off") == 1, run.text()
+    assert [point["step"] for point in shards.resume_points_of(run)] == [8]
+    assert_same_state(run, whole(LARGE, num_ranks=2))
+
+
+@only_emulated
+def test_a_seal_is_void_until_the_gpu_has_reached_it(python):
+    python(f"""{SET_UP}
+        def die(arena):
+            state = sealed(arena, begin(arena))
+            torch.cuda.synchronize()
+            for _ in range(400):  # the GPU is busy for long after the kill
+                (busy := torch.empty(1, device=gpu)).zero_()
+            state["0"] += 1
+            sealed(arena, state)
+            assert not torch.cuda.current_stream().query()
+        os.environ["EMULATOR_LAG_US"] = "20000"
+        in_killed_process(node, die)
+        assert node.orphans()
+        with pytest.raises(CheckpointMissing, match="was changed"):
+            module.Arena(node).open(LABEL)
+    """)
+
+
+def test_no_memory_leaks_and_a_graph_keeps_its_addresses(python):
+    python(f"""{SET_UP}
+        in_killed_process(node, lambda arena: sealed(arena, begin(arena)))
+        arena, with_orphan = module.Arena(node), free_bytes()
+        node.distrust(lambda record: True)
+        arena.serve(gpu, 0)
+        assert free_bytes() >= with_orphan + 16 * MIB
+
+        state = sealed(arena, begin(arena))
+        before = free_bytes()
+        for name in "012" * 2:  # one tensor is left in the first block
+            state[name] = state[name] + 1
+            sealed(arena, sealed(arena, state))
+        assert free_bytes() >= before - 8 * MIB and state["3"].eq(1).all()
+
+        state["new"], graph = torch.zeros(MIB, device=gpu), torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph):
+            state["new"] += state["3"]
+        module.MAX_COPIED_BYTES = MIB
+        with pytest.raises(CheckpointError, match="CUDA graph"):
+            sealed(arena, state)
+        graph.replay()
+        assert state["new"].eq(1).all()
+    """)
