@@ -1,21 +1,21 @@
 """Measures what the death of a rank costs at a real size, with resilient-run and with torchrun.
 
-Both launchers run transformer.py, one after the other, and the last rank is killed at the beginning
-of a step. The benchmark fails unless both end with the same parameters and optimizer state. It
-prints a table with these columns:
+Both launchers run transformer.py, one after the other. The last rank is killed several times, at
+the same random moments of a step for both. The benchmark fails unless both end with the same
+parameters and optimizer state. It prints a table with these columns, as means over the kills:
 
-* *Healthy step* is the median of the last steps before the kill.
+* *Healthy step* is the median of the last steps before the first kill. *Between steps* is the part
+  of it from the end of the optimizer step to the next batch, in which the step is committed.
 * *Recovery* is the time from the kill until all ranks have committed a step, minus a healthy step.
-* *Time lost* is the delay that the job has three steps after the step of the kill. It includes
-  repeated steps, and steps that are slower after the recovery.
+* *Time lost* is the delay that the job has three steps after the step of the kill. It includes the
+  interrupted step, repeated steps, and steps that are slower after the recovery.
 * The memory of a *rank* is the peak of its private memory. That of the *node* includes all
   processes of the job, and their shared memory. Both are sampled, so a short peak can be missed.
 * On GPUs, a table has the peak of the memory that torch has allocated. The emulator also counts the
   bytes that all ranks copy to or from the host in the recovery. Its times are never printed.
 
-The kill comes early, and the job has one node. A longer job with FSDP2 makes its memory checkpoints
-less often, above all on several nodes. So a fault that no arena covers can repeat far more steps
-than this benchmark shows.
+A kill in the optimizer step of FSDP2 repeats many steps, but is too rare for a few kills to show
+its weight. random_kills.py counts these.
 
 The factors in brackets compare with torchrun, which has the same settings of `malloc`.
 """
@@ -28,13 +28,14 @@ import importlib.util
 import itertools
 import json
 import os
+import random
 import statistics
 import sys
 import tempfile
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -43,6 +44,7 @@ from common import HERE, Event, command_of, run
 KINDS = {"ddp": "DDP", "fsdp": "FSDP2", "trainer": "Trainer"}
 POINTS = ("entered", "built", "protected", "first batch", "forward", "backward", "commit")
 NUM_HEALTHY_STEPS, NUM_LATER_STEPS = 5, 3
+STEPS_PER_KILL = NUM_LATER_STEPS + 1
 IS_EMULATED = importlib.util.find_spec("gpu_emulator") is not None
 TIMEOUT_S, SAMPLE_EVERY_S = 1200, 0.1
 GB = 1e9
@@ -95,31 +97,37 @@ def watch_memory(samples: list[Sample], stop: threading.Event) -> None:
 
 @dataclass(frozen=True)
 class Run:
-    """What one job has logged. Both lists are sorted by time."""
+    """What one job has logged, with one of its kills in view. Both lists are sorted by time."""
 
     launcher: str
-    kill_step: int
+    first_step: int
     events: list[Event]
     samples: list[Sample]
+    kill: int = 0
+
+    def kills(self) -> list[Run]:
+        return [replace(self, kill=its) for its in range(len(self.at("killed")))]
 
     def at(self, point: str) -> list[Event]:
         return [event for event in self.events if event.point == point]
 
     @property
     def killed_s(self) -> float:
-        return self.at("killed")[0].time_s
+        return self.at("killed")[self.kill].time_s
 
     @property
     def healthy_batches(self) -> list[Event]:
         """The last batches of rank 0 before the step in which torchrun saves its checkpoint."""
         batches = [event for event in self.at("batch") if event.rank == 0]
-        return batches[: self.kill_step][-NUM_HEALTHY_STEPS - 1 :]
+        return batches[: self.first_step][-NUM_HEALTHY_STEPS - 1 :]
 
     @property
     def recoveries(self) -> list[dict[str, Event]]:
         """For each rank, the event at which it has first passed each of POINTS after the kill."""
         found = {}
         for event in self.events:
+            if event.point == "killed" and event.time_s > self.killed_s:
+                break
             if event.point == "entered" and event.time_s > self.killed_s:
                 found[event.rank] = {}
             if (points := found.get(event.rank)) is not None:
@@ -133,39 +141,47 @@ class Run:
 
     def costs(self) -> dict[str, float]:
         """Return the values of the columns."""
-        batches, killed_s = self.healthy_batches, self.killed_s
-        commits = [points["commit"] for points in self.recoveries]
-        costs: dict[str, float] = {}
+        batches, costs = self.healthy_batches, {}
+        step_s = statistics.median(b.time_s - a.time_s for a, b in itertools.pairwise(batches))
+        if not IS_EMULATED:
+            stepped = [its for its in self.at("stepped") if its.rank == 0]
+            between_s = (its.time_s - stepped[its.step - 1].time_s for its in batches[1:])
+            costs = {"healthy step, s": step_s, "between steps, s": statistics.median(between_s)}
+        spans = {"healthy": (0.0, batches[-1].time_s)}
+        if kills := [its.costs_of_kill(step_s) for its in self.kills()]:
+            costs |= {name: statistics.fmean(its[name] for its in kills) for name in kills[0]}
+            spans["in the recovery"] = self.killed_s, self.at("batch")[-1].time_s
         peaks = {"rank": (self.samples, "rank"), "node": (self.samples, "node")}
         if any(event.gpu_bytes for event in self.events):
             gpu = {"GPU": ([its for its in self.events if its.point != "ended"], "gpu_bytes")}
             peaks = gpu if IS_EMULATED else peaks | gpu
-        if not IS_EMULATED:
-            step_s = statistics.median(b.time_s - a.time_s for a, b in itertools.pairwise(batches))
-            end_s = self.at("batch")[-1].time_s
-            costs["healthy step, s"] = step_s
-            costs["recovery, s"] = max(its.time_s for its in commits) - killed_s - step_s
-            costs["time lost, s"] = end_s - killed_s - NUM_LATER_STEPS * step_s
-        costs["steps repeated"] = self.kill_step + 1 - commits[0].step
-        spans = {
-            "healthy": (0, batches[-1].time_s),
-            "in the recovery": (killed_s, self.at("batch")[-1].time_s),
-        }
         for (name, (records, field)), when in itertools.product(peaks.items(), spans):
             first_s, last_s = spans[when]
             values = [getattr(its, field) for its in records if first_s <= its.time_s <= last_s]
             costs[f"{name} {when}, GB"] = max(values, default=0) / GB
+        return costs
+
+    def costs_of_kill(self, step_s: float) -> dict[str, float]:
+        armed, commits = self.at("armed")[self.kill], [its["commit"] for its in self.recoveries]
+        last = [its for its in self.at("batch") if its.pid == armed.pid][-1]
+        costs: dict[str, float] = {"steps repeated": max(last.step + 1 - commits[0].step, 0)}
         if IS_EMULATED:
             before = filter(None, (self.last_before_kill(its.pid) for its in commits))
             copied = sum(its.host_bytes for its in commits) - sum(its.host_bytes for its in before)
-            costs["through the host, GB"] = copied / GB
-        return costs
+            return costs | {"through the host, GB": copied / GB}
+        end = next(its for its in self.at("batch") if its.step == armed.step + NUM_LATER_STEPS)
+        return costs | {
+            "recovery, s": max(its.time_s for its in commits) - self.killed_s - step_s,
+            "time lost, s": end.time_s - armed.time_s - NUM_LATER_STEPS * step_s,
+        }
 
     def check_reserved(self) -> None:
         """Fail if the memory checkpoints were still reserving their memory in the healthy steps."""
         began_s = self.healthy_batches[0].time_s
         early = max((its.shared for its in self.samples if its.time_s < began_s), default=0)
-        late = max(its.shared for its in self.samples if its.time_s < self.killed_s)
+        late = max(
+            its.shared for its in self.samples if its.time_s < self.healthy_batches[-1].time_s
+        )
         if late > 1.1 * early + 1e7:
             sys.exit("the memory checkpoints were not ready in time: use a later --kill-step")
 
@@ -177,10 +193,11 @@ def measure(launcher: str, kind: str, layers: int, ranks: int, args: argparse.Na
         command = [*command_of(launcher), f"--nproc-per-node={ranks}", f"--log-dir={out / 'logs'}"]
         script = [str(HERE / "transformer.py"), f"--kind={kind}", f"--out={out}"]
         script += [f"--layers={layers}", f"--pretrained={args.pretrained}"]
-        script += [f"--kill-step={args.kill_step}", f"--steps={args.kill_step + NUM_LATER_STEPS}"]
+        script += [f"--steps={args.kill_step + args.kills * STEPS_PER_KILL - 1}"]
+        script += [f"--tokens={args.tokens}", "--kills", *map(str, args.moments)]
         more = {"EMULATOR_DIR": str(gpus), "EMULATOR_MEMORY_MIB": "32768"}
         if launcher == "torchrun":
-            command += ["--max-restarts=1", *script, "--plain"]
+            command += [f"--max-restarts={args.kills}", *script, "--plain"]
             more["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # else a restart reads old keys
         else:
             command += [*args.options, *script]
@@ -198,8 +215,8 @@ def row_of(costs: dict[str, float], theirs: dict[str, float]) -> dict[str, str]:
     """Return the cells for these costs, with their factors against those of torchrun."""
     row = {}
     for name, value in costs.items():
-        row[name] = str(value) if isinstance(value, int) else f"{value:.2f}"
-        if theirs.get(name):
+        row[name] = f"{value:.2f}"
+        if round(theirs.get(name, 0), 2):
             row[name] += f" ({value / theirs[name]:.2f})"
     return row
 
@@ -234,7 +251,9 @@ def main() -> None:
     add("--kinds", nargs="+", choices=KINDS, default=kinds, help="trainer needs transformers")
     add("--layers", nargs="+", type=int, default=[12], help="default: 12, for 124M parameters")
     add("--ranks", nargs="+", type=int, default=[2], help="default: 2")
-    add("--kill-step", type=int, default=21, help="default: 21")
+    add("--kill-step", type=int, default=21, help="of the first kill; default: 21")
+    add("--kills", type=int, default=3, help="default: 3")
+    add("--tokens", type=int, default=8, help="in a step of one rank; default: 8")
     add("--pretrained", default="openai-community/gpt2", help="name or directory of GPT-2")
     add("--profile", action="store_true", help="print when each rank has passed each point")
     add("options", nargs="*", help="after --: options of resilient-run")
@@ -245,6 +264,10 @@ def main() -> None:
         )
     if args.profile and IS_EMULATED:
         parser.error("--profile prints times, which mean nothing on the emulator")
+    # Each kill has its own part of a step, so that the mean of a few of them varies less.
+    parts = random.sample(range(args.kills), args.kills)
+    shares = [(its + random.random()) / args.kills for its in parts]
+    args.moments = [args.kill_step + i * STEPS_PER_KILL + its for i, its in enumerate(shares)]
     rows = []
     try:
         for kind, layers, ranks in itertools.product(args.kinds, args.layers, args.ranks):
@@ -259,8 +282,10 @@ def main() -> None:
             name = f"{KINDS[kind]}, {ours.at('ended')[0].num_params / 1e6:.0f}M, {ranks} ranks"
             for job, compared in ((ours, theirs.costs()), (theirs, {})):
                 rows.append({"job": name, "launcher": job.launcher} | row_of(job.costs(), compared))
-            if args.profile:
-                print_table(profile_of(ours) + profile_of(theirs))
+            if args.profile and args.kills:
+                print_table(
+                    [row for its in ours.kills() + theirs.kills() for row in profile_of(its)]
+                )
     finally:
         if rows:
             print_table(rows)

@@ -1,8 +1,9 @@
 """The training that real_size.py measures: a transformer of the size of GPT-2, with AdamW.
 
 The same functions run under resilient-run, and as a plain script under torchrun. The plain script
-has its best case: it saves a checkpoint just before the kill, and reads it from the page cache. The
-sequences are short, because the cost of a recovery depends on the state and not on the batch.
+has its best case: it saves a checkpoint before the step of each kill, in a time that is not
+counted, and reads it from the page cache. The sequences are short, because the cost of a recovery
+depends on the state and not on the batch.
 
 Each process appends a line to events.jsonl at each point that it passes; see `common.Event`.
 """
@@ -15,9 +16,10 @@ import json
 import os
 import signal
 import sys
+import threading
 import time
 import zlib
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import torch
@@ -38,16 +40,21 @@ parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)
 parser.add_argument("--plain", action="store_true", help="the script for torchrun")
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--layers", type=int, required=True)
-parser.add_argument("--pretrained", required=True, help="the model of the Trainer")
-parser.add_argument("--kill-step", type=int, required=True, help="the last rank dies in this step")
-parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--pretrained", help="the model of the Trainer")
+parser.add_argument("--kills", type=float, nargs="*", default=[], help="moments, in steps")
+parser.add_argument("--steps", type=int, help="by default, a file end-N ends the job at step N")
+parser.add_argument("--tokens", type=int, default=8, help="in a step of one rank")
+parser.add_argument("--wait", type=float, default=0, help="seconds in each step, as for a GPU")
 args = parser.parse_args()
 if args.kind == "trainer":
     from transformers import GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 WIDTH, NUM_TOKENS = 768, 8
+BATCH_SIZE = args.tokens // NUM_TOKENS
 NUM_WORDS = 50257 * min(args.layers, 12) // 12  # so a smaller model has the same proportions
-tokens = torch.randint(NUM_WORDS, (4096, NUM_TOKENS), generator=torch.Generator().manual_seed(0))
+tokens = torch.randint(
+    NUM_WORDS, (4096 * BATCH_SIZE, NUM_TOKENS), generator=torch.Generator().manual_seed(0)
+)
 
 
 def log(point: str, step: int = -1, **more: int) -> None:
@@ -64,16 +71,35 @@ def log(point: str, step: int = -1, **more: int) -> None:
         file.write(json.dumps(Event(point, step, rank, os.getpid(), *times, **more)) + "\n")
 
 
-def is_first_attempt() -> bool:
-    return not (args.out / "killed").exists()
+class Kills:
+    """Kills the last rank at the next moment of --kills. 21.5 is the middle of step 21.
 
+    Attributes:
+        last_step: that of the previous kill, or 0.
+        step: that of the next kill, or -1.
+    """
 
-def kill_last_rank() -> None:
-    if args.plain:
-        dist.barrier()  # the checkpoint is complete
-    if dist.get_rank() == dist.get_world_size() - 1:
-        (args.out / "killed").touch()
-        log("killed")
+    def __init__(self) -> None:
+        num_done = len(list(args.out.glob("killed-*")))
+        last, moment = [0, *args.kills, -1][num_done:][:2]
+        self.last_step, self.step, self._share = int(last), int(moment), moment % 1
+        self.began_s = 0.0
+
+    def begin_step(self, step: int, save: Callable[[], None] = lambda: None) -> None:
+        step_s, self.began_s = time.monotonic() - self.began_s, time.monotonic()
+        log("batch", step)
+        if step != self.step:
+            return
+        if args.plain:
+            save()
+            dist.barrier()  # the checkpoint is complete
+        if dist.get_rank() == dist.get_world_size() - 1:
+            log("armed", step)
+            threading.Timer(self._share * step_s, self._kill).start()
+
+    def _kill(self) -> None:
+        (args.out / f"killed-{self.step}").touch()
+        log("killed", self.step)
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -113,24 +139,27 @@ def train(
     batches: Iterable[tuple[int, torch.Tensor]],
     device: torch.device,
 ) -> None:
-    kills = is_first_attempt()
+    def save() -> None:
+        if args.kind == "fsdp" or dist.get_rank() == 0:
+            random = torch.cuda if device.type == "cuda" else torch
+            state = model.state_dict(), optimizer.state_dict(), random.get_rng_state()
+            checkpoint_path().unlink(missing_ok=True)  # the optimizer may still map the old file
+            torch.save(state, checkpoint_path())
+
+    kills = Kills()
     for step, words in batches:
-        log("batch", step)
-        if step == args.steps:
+        kills.begin_step(step, save)
+        if step == args.steps or (args.out / f"end-{step}").exists():
             log_digest(model, optimizer)
             return
-        if step == args.kill_step and kills:
-            if args.plain and (args.kind == "fsdp" or dist.get_rank() == 0):
-                random = torch.cuda if device.type == "cuda" else torch
-                state = model.state_dict(), optimizer.state_dict(), random.get_rng_state()
-                torch.save(state, checkpoint_path())
-            kill_last_rank()
+        time.sleep(args.wait)
         loss = model(words.to(device))
         log("forward", step)
         loss.backward()
         log("backward", step)
         optimizer.step()
         optimizer.zero_grad()
+        log("stepped", step)
 
 
 def checkpoint_path() -> Path:
@@ -139,7 +168,7 @@ def checkpoint_path() -> Path:
 
 def run_managed(job) -> None:
     model, optimizer = build(job.device)
-    loader = job.loader(tokens, batch_size=1)
+    loader = job.loader(tokens, batch_size=BATCH_SIZE)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     log("protected")
     for _ in job.epochs(1):
@@ -154,8 +183,8 @@ def run_plain() -> None:
         torch.cuda.set_device(device)
     dist.init_process_group("gloo" if device.type == "cpu" else "nccl")
     model, optimizer = build(device)
-    step = 0 if is_first_attempt() else args.kill_step
-    loader = DataLoader(tokens, sampler=DistributedSampler(tokens, shuffle=False))
+    step = Kills().last_step
+    loader = DataLoader(tokens, BATCH_SIZE, sampler=DistributedSampler(tokens, shuffle=False))
     batches = itertools.islice(enumerate(loader), step, None)
     if step:
         state = torch.load(checkpoint_path(), "cpu", mmap=True, weights_only=False)
@@ -173,7 +202,7 @@ def run_plain() -> None:
 def run_trainer(job=None) -> None:
     options = TrainingArguments(
         str(args.out),
-        per_device_train_batch_size=1,
+        per_device_train_batch_size=BATCH_SIZE,
         max_steps=args.steps + 1,
         save_strategy="no",
         use_cpu=not torch.cuda.is_available(),
@@ -181,22 +210,24 @@ def run_trainer(job=None) -> None:
         ddp_find_unused_parameters=int(os.environ["WORLD_SIZE"]) > 2,  # see `build`
     )
     log("entered")
-    kills = is_first_attempt()
+    kills = Kills()
 
     class Points(TrainerCallback):
         def on_train_begin(self, options, state, control, **_) -> None:
             log("protected")
 
         def on_step_begin(self, options, state, control, **_) -> None:
-            log("batch", state.global_step)
-            if state.global_step == args.kill_step and kills:
-                kill_last_rank()
+            if state.global_step == kills.step and args.plain:
+                kills.began_s += time.monotonic() - self.ended_s  # the checkpoint does not count
+            kills.begin_step(state.global_step)
 
         def on_pre_optimizer_step(self, options, state, control, **_) -> None:
             log("backward", state.global_step)
 
         def on_step_end(self, options, state, control, **_) -> None:
-            control.should_save = args.plain and state.global_step == args.kill_step
+            log("stepped", state.global_step - 1)
+            self.ended_s = time.monotonic()
+            control.should_save = args.plain and state.global_step == kills.step
 
     model = GPT2LMHeadModel.from_pretrained(args.pretrained, n_layer=args.layers)
     model.register_forward_hook(lambda *_: log("forward"))
@@ -205,7 +236,7 @@ def run_trainer(job=None) -> None:
     log("built")
     if job is not None:
         job.adapt(trainer)
-    trainer.train(resume_from_checkpoint=args.plain and not kills)
+    trainer.train(resume_from_checkpoint=args.plain and kills.last_step > 0)
     log_digest(model, trainer.optimizer)
 
 
