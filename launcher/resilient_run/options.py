@@ -341,11 +341,11 @@ TABLE = {
   "Fault tolerance": (
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
            "rank.", default=1),
-    Option("--rehearse", NODE, "Let each spare run the train function for one step that is thrown "
-           "away, so that a replacement need not compile the model."),
     Option("--arena {auto,yes,no}", NODE, "Whether a rank trains in memory that outlives its "
            "process, so that its death repeats no step. With auto, only ranks on the CPU do. On "
            "GPUs, this has not run on real hardware yet.", default="auto"),
+    Option("--rehearse", NODE, "Let spares and the workers of standby nodes run the train function "
+           "for one step that is thrown away, so that a replacement need not compile the model."),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
            "continue without it.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "

@@ -38,7 +38,7 @@ class Job:
         world_size: number of ranks. It changes when ranks are lost for good, or join the job.
         generation: 0 at first. It grows by at least 1 before each further call of the function.
         device: GPU of this rank, or the CPU.
-        is_rehearsal: whether a spare makes this call for `--rehearse`. Its results are thrown away.
+        is_rehearsal: whether this call is only made for `--rehearse`. Its results are thrown away.
     """
 
     def __init__(self, call: TrainCall) -> None:

@@ -45,7 +45,7 @@ from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
 from resilient.process import failure, heap, idle_rank_transfer, new_process, preamble, unseeded
 from resilient.process.agent_client import AgentClient
-from resilient.process.rehearsal import rehearse
+from resilient.process.rehearsal import Rehearsed, rehearse
 from resilient.process.watcher import Watcher
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
@@ -82,7 +82,7 @@ from resilient.state.protect import Protected
 from resilient.state.small.rank_state import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import gloo
-from resilient.torch_private.names import ARENA, FILLS
+from resilient.torch_private.names import ARENA, FILLS, REHEARSAL
 from resilient.torch_private.tensors import deterministic_kernels
 
 WRITER_WAIT_S = 30.0
@@ -574,6 +574,7 @@ class _Worker:
         self._can_start_again = bool(client.handover.directory)
         # A call of the train function has come to `job.protect`, or only an abort prevented this.
         self._has_entered = False
+        self._rehearsed: Rehearsed | None = None  # until this process joins a generation
         self._rank = -1  # in the newest generation
         self._unseeded = unseeded.find()
         self._watcher: Watcher  # set by `run`
@@ -604,10 +605,8 @@ class _Worker:
                 self._enter(order, predecessor)
             elif isinstance(order, wire.Import):
                 imports.import_all(order.modules, stop=client.has_order)
-                if order.rehearsal and not self._has_entered and not client.has_order():
-                    self._has_entered, exact = True, self._context.exact
-                    state = functools.partial(_state, exact=exact, parallel=None)
-                    rehearse(self._function, order.rehearsal, client.has_order, state, exact)
+                if order.rehearsal is not None:
+                    self._rehearse(order.rehearsal)
             else:
                 client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 try:
@@ -620,6 +619,18 @@ class _Worker:
                         starts.finish(checkpoints, self._context.step)
                     return
                 self._stop(order)
+
+    def _rehearse(self, order: wire.Rehearsal) -> None:
+        """Rehearse, unless this process has had a rank, or has something else to do."""
+        client, context = self._client, self._context
+        if not self._init_process_group:
+            say("--rehearse has no effect with init_process_group=False")
+        elif self._rank < 0 and not client.has_order() and REHEARSAL.is_usable():
+            self._has_entered = True
+            client.page.act(Activity.REHEARSING)
+            state = functools.partial(_state, exact=context.exact, parallel=None)
+            self._rehearsed = rehearse(self._function, order, client.has_order, state, context)
+            client.page.act(Activity.WAITING)
 
     def wait_for_start(self) -> wire.Start:
         """Carry out orders up to the first `Start`, which stays in the queue."""
@@ -692,6 +703,7 @@ class _Worker:
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(client.take_lent_records())
         needs_new = preamble.is_stale(start) or (start.in_new_process and self._has_entered)
+        needs_new |= self._rehearsed is not None and self._rehearsed.has_other_device(start)
         if needs_new and self._can_start_again:
             may_retry = new_process.start_again(client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
@@ -784,8 +796,9 @@ class _Worker:
         if start.resume_point.step and is_new:
             context.fill_record = fills.fetch_record(store)
         client.page.act(Activity.BUILDING)
-        if device.type != "cpu" or not self._init_process_group or start.mesh is not None:
-            client.send(wire.CannotRehearse())
+        if self._rehearsed is not None:
+            self._rehearsed.forget_other_stage(start)
+            self._rehearsed = None
         client.send(ev.WorkerJoined(wire.SELF, start.generation, device.type != "cpu"))
         generation_context = GenerationContext(
             start.generation,

@@ -22,6 +22,7 @@ class Activity(IntEnum):
     SECTION = 6  # runs a section, such as an evaluation
     FINISHED = 7  # the train function has returned
     PERSISTING = 8  # writes a checkpoint while it waits
+    REHEARSING = 9  # runs the train function while it waits (`--rehearse`)
 
 
 class Sight(NamedTuple):

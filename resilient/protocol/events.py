@@ -205,6 +205,7 @@ class WorkerExited(Message, frozen=True):
         place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
             as "file:line in function"; "" if it is not known.
         in_section: it was in a `job.section` that does not run again.
+        in_rehearsal: it was in a rehearsal.
     """
 
     worker: Worker
@@ -217,6 +218,7 @@ class WorkerExited(Message, frozen=True):
     optimizer_steps: int | None = None
     place: str = ""
     in_section: bool = False
+    in_rehearsal: bool = False
 
 
 class CheckpointsInMemory(Message, frozen=True):

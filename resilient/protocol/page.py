@@ -299,7 +299,7 @@ class Page:
         return Reading(
             generation=words[_GENERATION],
             step=words[_STEP],
-            activity=Activity(activity) if 0 <= activity <= 8 else Activity.STARTING,
+            activity=Activity(activity) if 0 <= activity < len(Activity) else Activity.STARTING,
             progress_ns=words[_PROGRESS_NS],
             section=section,
             section_timeout_ns=words[_SECTION_NS],

@@ -45,10 +45,6 @@ class WireError(ResilientError):
 # ---------------------------------------------------------------- worker -> agent
 
 
-class CannotRehearse(Message, frozen=True):
-    """A spare could not run this train function with a fake process group."""
-
-
 class TrainsOn(Message, frozen=True):
     """Rank 0 describes its device and its back end, for the line at the start of a job."""
 
@@ -205,11 +201,19 @@ class MayPersist(Message, frozen=True):
 
 
 class Rehearsal(msgspec.Struct, frozen=True):
-    """The rank that a spare pretends to be. The attributes are those of `Start`."""
+    """The rank that a waiting worker pretends to be. Most attributes are those of `Start`.
+
+    may_use_device: no rank uses the device of `local_rank`. Otherwise the job trains on CPUs.
+    """
 
     generation: int
+    rank: int
+    local_rank: int
+    world_size: int
     first_world_size: int
     environment: dict[str, str]
+    mesh: tuple[int, int, int] | None = None
+    may_use_device: bool = False
 
 
 class Import(Message, frozen=True):
@@ -244,7 +248,6 @@ FromWorker = Union[
     events.WorkerFinished,
     events.Persisted,
     events.DrainRequested,
-    CannotRehearse,
     TrainsOn,
     HandlesStop,
     Imported,

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from resilient.state.encoding import decode, encode
 from resilient.torch_private import gloo
-from resilient.torch_private.process_groups import process_groups, timeout_of
+from resilient.torch_private.process_groups import is_group_fake, process_groups, timeout_of
 
 _Tag = TypeVar("_Tag")
 _OWN_GROUP = "resilient"
@@ -25,7 +25,8 @@ def make_own_group() -> None:
     This is for jobs on GPUs. There, a thread of the script may use the default group on the CPU at
     any time, as `async_save` of torch does. All ranks must call this function.
     """
-    dist.new_group(backend="gloo", timeout=timeout_of(dist.group.WORLD), group_desc=_OWN_GROUP)
+    backend = None if is_group_fake() else "gloo"
+    dist.new_group(backend=backend, timeout=timeout_of(dist.group.WORLD), group_desc=_OWN_GROUP)
 
 
 def group_of(group: Any) -> Any:

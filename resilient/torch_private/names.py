@@ -67,6 +67,7 @@ NEEDED: Names = {
     "_lazy_init_scale_growth_tracker _scale",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
     "torch/distributed/tensor/_api": "_local_tensor _spec",
+    "torch/distributed/tensor/_random": "_rng_tracker",
     "torch/distributed/tensor/placement_types": "_StridedShard",
     "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters",
     "torch/optim/optimizer": "_optimizer_step_pre_hooks hooked",
@@ -124,6 +125,8 @@ REHEARSAL = Feature(
     "--rehearse has no effect",
     {
         "torch.distributed:": "_register_comm_hook",
+        "torch/_dynamo/variables/builder": "VariableBuilder",
+        "torch/_functorch/config": "enable_autograd_cache",
         "torch/testing/_internal/distributed/fake_pg": "FakeStore",
     },
 )

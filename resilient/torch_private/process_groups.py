@@ -82,6 +82,10 @@ def forget_process_groups() -> None:
     distributed_c10d._update_default_pg(None)
     distributed_c10d._unregister_all_process_groups()
     world.group_count = 0
+    # On a GPU, the first random DTensor of a process makes a broadcast. A new process would make it
+    # alone, unless the other ones forget that they have made it.
+    if (random := sys.modules.get("torch.distributed.tensor._random")) is not None:
+        patch(random, "_rng_tracker", lambda _: None)
 
 
 def end_interrupted_batches() -> None:

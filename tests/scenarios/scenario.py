@@ -319,6 +319,7 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         place=place,
         error=error,
         in_section="section" in line.words,
+        in_rehearsal="rehearsal" in line.words,
     )
 
 

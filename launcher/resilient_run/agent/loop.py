@@ -177,6 +177,7 @@ class Agent:
         self._events: deque[nm.NodeEvent] = deque()
         self._effects: deque[nm.NodeEffect] = deque()
         self._advancing = False
+        self._was_tested_as_standby = False  # in the newest node test, while other nodes trained
         self._wake: asyncio.TimerHandle | None = None
         self._logged: set[str] = set()
         self._expects_train_function = _expects_train_function(options)
@@ -475,6 +476,8 @@ class Agent:
             self.pool.allow_checkpoints(node.may_enter(self.state, now_s))
         if self.health.uses_devices and self._has_ranks():
             self.health.free_devices()
+        if self.options.rehearse:
+            self._rehearse_if_standby()
         self._effects.extend(decision.effects)
         if self._wake is not None:
             self._wake.cancel()
@@ -561,6 +564,7 @@ class Agent:
     def _test(self, order: ev.RunNodeTest) -> None:
         """Begin a node test. While the job trains, it leaves the GPUs to a long check."""
         assert self.meeting is not None
+        self._was_tested_as_standby = bool(order.busy) and not self._has_ranks()
         if not order.busy:
             self.health.free_devices()
         slots = {Slot(self.options.node, i) for i in range(self.options.num_slots)}
@@ -574,13 +578,24 @@ class Agent:
 
     def _is_idle(self) -> bool:
         """Return whether this is a standby node whose GPUs are free. A worker that has had a rank
-        keeps its GPU."""
+        or has rehearsed keeps its GPU."""
         is_standby = self.state.plans.newest is not None and not self._has_ranks()
         has_trained = any(its.generation >= 0 for its in self.state.inventory.workers.values())
-        return is_standby and not has_trained and not self.node_tests.is_running
+        is_taken = has_trained or self.pool.rehearsals.has_lent_devices
+        return is_standby and not is_taken and not self.node_tests.is_running
+
+    def _rehearse_if_standby(self) -> None:
+        """Let the workers of a standby node rehearse, when its checks have left the GPUs. The node
+        test comes first, and also shows that the job trains."""
+        plan = self.state.plans.published
+        is_due = self._was_tested_as_standby or not self.options.config.node_test_timeout_s
+        is_checking = self.node_tests.is_running or self.health.uses_devices
+        if plan is not None and is_due and not is_checking and not self._has_ranks():
+            self.pool.rehearse(plan)
 
     def _enter(self, plan: Plan, in_new_processes: bool) -> None:
         if self.options.node in plan.nodes:
+            self._was_tested_as_standby = False
             self.node_tests.free_devices()
         self.pool.enter(plan, in_new_processes)
         if self.leading is None:

@@ -52,6 +52,7 @@ from resilient_run.workers.logs import Logs, WorkerLogs
 from resilient_run.workers.peer_pages import PeerPages
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 from resilient_run.workers.rank_pages import RankPages
+from resilient_run.workers.rehearsals import Rehearsals
 from resilient_run.zygote import scratch
 from resilient_run.zygote import zygote as zg
 
@@ -150,10 +151,8 @@ class WorkerPool:
         self._terminated: set[Worker] = set()
         self._may_persist = True
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
-        self._rehearses = options.rehearse
-        # The order for spares. It exists from the first step of a generation until the next fault.
-        self._rehearsal: wire.Rehearsal | None = None
-        self._aborted_generation = -1
+        self.rehearsals = Rehearsals(options, say)
+        self._stepped_generation = self._aborted_generation = -1
         self._has_zygote = True
         self._is_closed = False
         self._all_gone: asyncio.Future[None] | None = None
@@ -473,7 +472,7 @@ class WorkerPool:
 
     def _abort(self, generation: int, workers: tuple[Worker, ...], reason: str) -> None:
         abort = wire.Abort(generation, reason)
-        self._rehearsal, self._aborted_generation = None, generation
+        self._aborted_generation = generation
         for worker in workers:
             self._send(worker, abort)
         self.detector.stop()
@@ -552,7 +551,6 @@ class WorkerPool:
         process = self.processes[worker]
         self._on_worker(process)  # first handle the messages that the worker sent before it ended
         del self.processes[worker]
-        self._rehearsal = None  # if a rehearsal has killed a spare, it would kill the next one, too
         timer = self._zygote_timers.pop(worker, None)
         if timer is not None:
             timer.cancel()
@@ -566,6 +564,8 @@ class WorkerPool:
         self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
         # The kernel reports a bad page with SIGBUS.
         self._distrust_arenas(process.pid if status == -signal.SIGBUS else None)
+        if event.in_rehearsal:
+            self.rehearsals.note_death()
         self.injected.on_exit(process.page)
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -614,6 +614,9 @@ class WorkerPool:
         match message:
             case ev.WorkerReady():
                 self._on_ready(process, message)
+            case ev.WorkerJoined(has_device=True):
+                self._see(message)
+                self.rehearsals.note_devices()
             case ev.WorkerJoined() | ev.Persisted():
                 self._see(message)
             case ev.WorkerRestored():
@@ -621,8 +624,8 @@ class WorkerPool:
                 self._see(message)
             case ev.WorkerStepped():
                 self._see(message)
-                if self._rehearses and message.generation > self._aborted_generation:
-                    self._begin_rehearsals()
+                self._stepped_generation = message.generation
+                self._let_spares_rehearse()
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
                 self._on_left(message)
             # If all workers of an unmodified script are restarted, one of them may just have
@@ -632,12 +635,6 @@ class WorkerPool:
                 self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
             case wire.HandlesStop():
                 self._feed(nm.ScriptHandles(message.signums))
-            case wire.CannotRehearse() if self._rehearses:
-                self._rehearses = False
-                self._say(
-                    "--rehearse has no effect, because it does not support GPUs, parallel=, FSDP2 "
-                    "or init_process_group=False"
-                )
             case wire.TrainsOn() if message != self._trains_on:
                 self._trains_on = message
                 self._say(f"training on {message.description}")
@@ -661,8 +658,9 @@ class WorkerPool:
             if self.options.checkpoint_every or may_send:
                 self.writer.start()
         self._see(ready)
-        if (self._imports or self._rehearsal) and not self._is_member(process.worker):
-            process.send(wire.Import(self._imports, self._rehearsal))
+        if self._imports and not self._is_member(process.worker):
+            process.send(wire.Import(self._imports))
+        self._let_spares_rehearse()
 
     def _on_left(self, left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished) -> None:
         if isinstance(left, ev.WorkerFailed) and left.kind is FaultKind.RAISED:
@@ -684,16 +682,15 @@ class WorkerPool:
             if process.ready and not self._is_member(process.worker):
                 process.send(order)
 
-    def _begin_rehearsals(self) -> None:
-        """Let the spares rehearse, because the recovery is over and torch's caches are filled."""
+    def _let_spares_rehearse(self) -> None:
+        """Let the spares rehearse if the recovery is over, and torch's caches are filled."""
         plan = self.plan
-        if plan is not None and self._rehearsal is None:
-            last = plan.members_on(plan.runs[-1].node)[-1]
-            values = environment.of_member(self.options, plan, last, self.roles, self.restart_count)
-            del values["MASTER_PORT"]  # a rehearsal must not reach the store of the ranks
-            size = plan.first_world_size or plan.world_size
-            self._rehearsal = wire.Rehearsal(plan.generation + 1, size, values)
-            self._tell_spares(wire.Import((), self._rehearsal))
+        if plan is not None and plan.generation == self._stepped_generation and self._trains(plan):
+            self.rehearse(plan)
+
+    def rehearse(self, plan: Plan) -> None:
+        """Let the workers without a rank rehearse, because this plan trains."""
+        self.rehearsals.order(plan, self.processes.values(), self.roles)
 
     def _newest_on_disk(self, known: int | None) -> int | None:
         """Return `known`, or a newer step that the writer process has published."""
@@ -903,6 +900,7 @@ def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,
         in_section=reading.is_once,
+        in_rehearsal=reading.activity == Activity.REHEARSING,
     )
 
 

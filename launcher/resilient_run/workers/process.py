@@ -42,6 +42,7 @@ class WorkerProcess:
             does not.
         is_silent: its end of the socket is closed, so no message can come any more.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
+        was_told_to_rehearse: see rehearsals.py.
     """
 
     worker: Worker
@@ -55,6 +56,7 @@ class WorkerProcess:
     observed: bool = True
     is_silent: bool = False
     collective: str | None = None
+    was_told_to_rehearse: bool = False
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

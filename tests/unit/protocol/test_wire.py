@@ -44,7 +44,6 @@ FROM_WORKER: list[wire.Message] = [
     ),
     ev.WorkerReady(wire.SELF),
     ev.WorkerJoined(wire.SELF, 1),
-    wire.CannotRehearse(),
     wire.TrainsOn("cpu with ProcessGroupGloo of torch 2.13.0"),
     ev.WorkerRestored(wire.SELF, 1, 0.5),
     ev.WorkerRestored(wire.SELF, 1),

@@ -667,7 +667,9 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     if known.killed:
         return
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
-    if known.slot is None and event.status == NEEDS_RANK:
+    if event.in_rehearsal:
+        pass  # this says nothing about the machine, and the next worker does not rehearse
+    elif known.slot is None and event.status == NEEDS_RANK:
         # Every other spare would end at the same line of the script.
         draft.set(can_have_spares=False)
     elif known.slot is None:
