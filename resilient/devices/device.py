@@ -103,6 +103,8 @@ def free_memory(device: torch.device | None, *, all_of_it: bool, has_cycles: boo
         has_cycles: collect the garbage in any case. The modules of FSDP2 are in cycles.
     """
     if device is None or device.type == "cpu":
+        if has_cycles:
+            gc.collect()  # else the heap would grow by the buffers of the interrupted step
         return
     used_bytes = torch.accelerator.memory_allocated(device)
     if all_of_it or has_cycles or used_bytes > _used_bytes.get(device, 0) + TOLERATED_BYTES:

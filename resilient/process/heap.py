@@ -18,6 +18,7 @@ machine soon returns free pages to its host.
 from __future__ import annotations
 
 import ctypes
+import functools
 import mmap
 import os
 import resource
@@ -44,33 +45,49 @@ def private_bytes() -> int:
     return 0
 
 
+def map_large_tensors() -> None:
+    """Map each large tensor separately, until `keep_freed_memory`.
+
+    Tensors that move into the arena then leave no holes in the heap. Later tensors would use each
+    hole at some time, and so the heap would stay as large as if nothing had moved.
+    """
+    if (libc := _own_malloc()) is not None:
+        libc.mallopt(_MMAP_THRESHOLD, 1 << 20)
+
+
 def keep_freed_memory(expected_bytes: int = 0) -> None:
     """Change the settings of this process, unless the user has chosen any, or there is no glibc.
 
     Args:
         expected_bytes: the `private_bytes` of the process that this one replaces.
     """
-    if any(name.startswith(("GLIBC_TUNABLES", "MALLOC_")) for name in os.environ):
+    if (libc := _own_malloc()) is None or not all(libc.mallopt(*its) for its in _KEEPING.items()):
         return
-    with suppress(OSError, AttributeError):
-        libc = ctypes.CDLL("libc.so.6")
-
-        def undo() -> None:
-            for setting in _USUAL.items():
-                libc.mallopt(*setting)
-            libc.malloc_trim(0)  # else the child keeps a copy of each page that its parent reuses
-
-        if all(libc.mallopt(*setting) for setting in _KEEPING.items()):
-            os.register_at_fork(after_in_child=undo)
-            unused = _ask_for_huge_pages(libc)
-            if (num_bytes := expected_bytes - private_bytes()) > _MIN_WARM_BYTES:
-                addresses = unused[: min(num_bytes, free_memory_bytes() // 2)]
-                arguments = libc, addresses
-                threading.Thread(
-                    None, _take_pages, "resilient-heap", arguments, daemon=True
-                ).start()
+    with suppress(OSError):
+        unused = _ask_for_huge_pages(libc)
+        if (num_bytes := expected_bytes - private_bytes()) > _MIN_WARM_BYTES:
+            arguments = libc, unused[: min(num_bytes, free_memory_bytes() // 2)]
+            threading.Thread(None, _take_pages, "resilient-heap", arguments, daemon=True).start()
 
 
+@functools.cache
+def _own_malloc() -> ctypes.CDLL | None:
+    """Return glibc if its settings may be changed, and let forked children undo them."""
+
+    def undo() -> None:
+        for setting in _USUAL.items():
+            libc.mallopt(*setting)
+        libc.malloc_trim(0)  # else the child keeps a copy of each page that its parent reuses
+
+    if not any(name.startswith(("GLIBC_TUNABLES", "MALLOC_")) for name in os.environ):
+        with suppress(OSError):
+            if hasattr(libc := ctypes.CDLL("libc.so.6"), "mallopt"):
+                os.register_at_fork(after_in_child=undo)
+                return libc
+    return None
+
+
+@functools.cache
 def _ask_for_huge_pages(libc: ctypes.CDLL) -> range:
     """Enlarge the heap by addresses that get huge pages when they are first used, and return them.
 

@@ -698,13 +698,12 @@ class _Worker:
 
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
-        client, context, self._rank = self._client, self._context, start.rank
+        client, context = self._client, self._context
+        self._take_rank(start.rank)
         self._note_version(start.resume_point.version)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(client.take_lent_records())
-        needs_new = preamble.is_stale(start) or (start.in_new_process and self._has_entered)
-        needs_new |= self._rehearsed is not None and self._rehearsed.has_other_device(start)
-        if needs_new and self._can_start_again:
+        if self._needs_new_process(start) and self._can_start_again:
             may_retry = new_process.start_again(client, context, start, predecessor)
             if not may_retry:  # the error of the train function ends the job
                 self._can_start_again = False
@@ -751,6 +750,16 @@ class _Worker:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
+    def _needs_new_process(self, start: wire.Start) -> bool:
+        if self._rehearsed is not None and self._rehearsed.has_other_device(start):
+            return True
+        return preamble.is_stale(start) or (start.in_new_process and self._has_entered)
+
+    def _take_rank(self, rank: int) -> None:
+        if self._context.parallel is not None and self._rank not in (-1, rank):
+            torch.compiler.reset()  # the old mesh may return; see torch_private/compiler.py
+        self._rank = rank
+
     def _make_room(self) -> None:
         """Give up the arenas on a full GPU, because they would fill it in each further attempt."""
         if torch.cuda.is_initialized():
@@ -777,7 +786,7 @@ class _Worker:
         self._prepare(start)
         self._prepare_disk(start, predecessor)
         is_new = context.device is None
-        device = context.device or self._take_device(start.local_rank, predecessor)
+        device = context.device or self._take_device(start, predecessor)
         self._rewind_generators()
         self._watcher.enter(device)
         context.injector.reached("joining", context.step)
@@ -811,24 +820,32 @@ class _Worker:
         )
         call = TrainCall(context, generation_context, device)
         if device.type == "cpu":
-            call.steps.after_commit.append(self._note_heap)
+            call.steps.after_commit.append(self._settle_heap)
         return call
 
-    def _note_heap(self) -> None:
+    def _settle_heap(self) -> None:
+        """Keep freed memory from the first commit on, and note for a successor how much it is."""
         if self._context.protected.live.num_commits <= FIRST_STEPS:
+            heap.keep_freed_memory()
             self._client.page.set_heap_bytes(heap.private_bytes())
 
-    def _take_device(self, local_rank: int, predecessor: Page | None) -> torch.device:
+    def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
         preamble.check_nccl(nccl.READ_ONCE)
         is_aborting = self._client.is_aborting
-        device = self._context.device = groups.pick_device(local_rank)
+        device = self._context.device = groups.pick_device(start.local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
-        if device.type == "cpu":
-            heap.keep_freed_memory(predecessor.heap_bytes if predecessor else 0)
         state = self._context.protected.context
-        if state.arena is not None and not state.arena.serve(device, local_rank):
+        if state.arena is not None and not state.arena.serve(device, start.local_rank):
             state.arena = None
+        if (
+            device.type == "cpu"
+            and state.arena
+            and start.resume_point.kind is not ResumeKind.MEMORY
+        ):
+            heap.map_large_tensors()  # until the first commit
+        elif device.type == "cpu":
+            heap.keep_freed_memory(predecessor.heap_bytes if predecessor else 0)
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
