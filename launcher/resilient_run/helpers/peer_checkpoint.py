@@ -41,7 +41,7 @@ from resilient.protocol.node_memory import (
 
 TIMEOUT_S = 10.0
 """A transfer fails after this time without progress.
-Retries end as long after the first failure."""
+Retries end as long after the first failure, once for each of the two interfaces."""
 MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the received shards of one step may take."""
 
@@ -58,7 +58,7 @@ def send(
     memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
 ) -> str:
     """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
-    began_s, deadline_s = time.monotonic(), math.inf
+    deadline_s, has_stalled = math.inf, False
     while checkpoint in memory.unsent():
         try:
             with connect() as connection:
@@ -66,8 +66,10 @@ def send(
             problem = "" if has_arrived else "that node has too little free memory"
         except OSError as error:
             problem = str(error) or type(error).__name__
-            if time.monotonic() > began_s + TIMEOUT_S / 2:
+            is_late = isinstance(error, TimeoutError) or time.monotonic() >= deadline_s
+            if is_late and not has_stalled and checkpoint in memory.unsent():
                 memory.note_stall()  # the agent then chooses another interface
+                deadline_s, has_stalled = math.inf, True
             deadline_s = min(deadline_s, time.monotonic() + TIMEOUT_S)
             if time.monotonic() < deadline_s:
                 time.sleep(_RETRY_S)

@@ -121,9 +121,11 @@ def address_of_training(variables: Mapping[str, str], own_interface: str) -> str
     """Return the address of an interface that the training uses instead of the node's own, or "".
 
     Args:
-        variables: the environment of a rank. NCCL comes first, because it has the faster link.
+        variables: those that the user has set. NCCL comes first, because it has the faster link.
     """
     of_nccl = interface_of_nccl(variables.get("NCCL_SOCKET_IFNAME", ""))
+    if of_nccl and of_nccl == own_interface:
+        return ""
     by_interface = psutil.net_if_addrs()
     found = (
         its.address

@@ -238,6 +238,7 @@ class MemoryCheckpoints:
         self._num_steps_to_arrive = 0  # of the last checkpoint that has ended
         self._last_delay_s = math.inf  # the largest `delay_us` of the checkpoint before the last
         self._world_size = 0
+        self._racks: Sequence[int] = ()  # of each rank
 
     # ------------------------------------------------------------ when
 
@@ -276,6 +277,8 @@ class MemoryCheckpoints:
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
         self._pending = self._whole = None
+        self._has_arrived = True  # as in a new process, because all ranks must decide alike
+        self._racks = racks or [node for node, _ in places]
         if len(places) != self._world_size:  # the shards have another size
             self.pace, self._world_size = Pace(), len(places)
         self.pace.restart()
@@ -307,22 +310,25 @@ class MemoryCheckpoints:
             may_be_older: an older checkpoint also takes this place, so the recovery need not wait.
         """
         own = set(self.labels() if self._role.pair == 0 else ())
-        holders: dict[StateCopy, Counter[int]] = {}  # by the label of the first shard
-        for data in gather(encode(sorted(map(astuple, own)))):
+        # The rack of each node that has a shard, by the label of the first shard.
+        holders: dict[StateCopy, dict[int, list[int]]] = {}
+        for rack, data in zip(self._racks, gather(encode(sorted(map(astuple, own)))), strict=True):
             for label in starmap(StateCopy, decode(data)):
-                holders.setdefault(replace(label, shard=0), Counter())[label.shard] += 1
+                by_shard = holders.setdefault(replace(label, shard=0), {})
+                by_shard.setdefault(label.shard, []).append(rack)
 
         def worth(its: StateCopy) -> tuple[int, ...]:
-            num_nodes = min(2, *(holders[its][shard] for shard in range(its.num_shards)))
+            racks = [holders[its].get(shard, []) for shard in range(its.num_shards)]
+            spread = min(2, *map(len, racks)), min(2, *(len(set(some)) for some in racks))
             is_needed = needed is not None and needed.is_in(its)
-            return is_needed, bool(its.sharding_id), num_nodes, *its.version, -its.generation
+            return is_needed, bool(its.sharding_id), *spread, *its.version, -its.generation
 
         if holders and not self.is_aborted():
             best = max(holders, key=worth)
             step, its_id = best.step, best.sharding_id
             self._whole = best.generation, step
-            is_needed, _, num_nodes, *_ = worth(best)
-            is_safe = its_id == sharding_id and num_nodes >= 1 + self._role.has_peers
+            is_needed, _, _, num_racks, *_ = worth(best)
+            is_safe = its_id == sharding_id and num_racks >= 1 + self._role.has_peers
             if is_safe and (is_needed or may_be_older):
                 earliest = self._first_step + self._is_automatic
                 self._next = self._due = max(step + self._interval, earliest)

@@ -10,7 +10,7 @@ import pytest
 from resilient.protocol.node_memory import NodeMemory
 from resilient_run.agent.next_node import QUESTION, CopyLinks
 from resilient_run.decisions.cluster.log import NodeArrived
-from resilient_run.network import peers
+from resilient_run.network import addresses, peers
 from tests.support.waiting import ENDLESS_S
 
 OF_AGENTS, OF_TRAINING = "127.0.0.1", "127.0.0.2"
@@ -41,3 +41,11 @@ def test_copies_fall_back_to_the_network_of_the_agents(monkeypatch, fault):
 
     with closing(NodeMemory.create()) as memory:
         asyncio.run(check(memory))
+
+
+def test_the_interface_of_nccl_comes_first_even_if_it_is_that_of_the_agents(monkeypatch):
+    monkeypatch.setattr(addresses, "is_reachable", lambda address: True)
+    monkeypatch.setattr(addresses, "interface_of_nccl", lambda setting: setting)
+    given = {"GLOO_SOCKET_IFNAME": "lo"}
+    assert addresses.address_of_training(given, "ib0") == "127.0.0.1"
+    assert addresses.address_of_training(given | {"NCCL_SOCKET_IFNAME": "ib0"}, "ib0") == ""

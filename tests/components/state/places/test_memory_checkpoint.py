@@ -10,13 +10,16 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
 import torch
+from msgspec.structs import astuple
 
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import NodeMemory
+from resilient.state.encoding import encode
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
@@ -419,3 +422,16 @@ def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
     ring = Ring([0, 1])
     assert set(ring.send(0, 1)) == {"that node has too little free memory"}
     assert ring.step(2) and ring.ranks[0].steps() == [2, 0]
+
+
+@pytest.mark.parametrize(("racks", "step"), [([0, 1, 2], 8), ([0, 0, 1], 4)])
+def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
+    def of_node(*steps: int) -> bytes:
+        labels = [StateCopy(its, "memory", 0, shard, 2, 5) for its in steps for shard in (0, 1)]
+        return encode(list(map(astuple, labels)))
+
+    with closing(NodeMemory.create()) as memory:
+        rank = MemoryCheckpoints(memory, AUTOMATIC, print)
+        rank.enter(9, AUTOMATIC, 0, [(0, 0), (1, 0), (2, 1)], 1, AUTOMATIC, racks)
+        rank.keep_best(lambda _: [of_node(4, 8), of_node(4, 8), of_node(4)], None, 5)
+        assert rank._whole == (0, step)
