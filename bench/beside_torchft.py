@@ -93,6 +93,9 @@ class Job:
     def end(self) -> None:
         self.processes[0].wait(TIMEOUT_S)
 
+    def has_failed(self) -> bool:
+        return any(its.poll() for its in self.processes)
+
     def workload(self, name: str) -> list[str]:
         words = HERE / "torchft_workload.py", name, self.out, self.args.layers, self.args.ranks
         return list(map(str, words))
@@ -136,7 +139,7 @@ class Job:
     def wait(self, condition: Callable[[], object], what: str) -> None:
         by_s = time.monotonic() + TIMEOUT_S
         while not condition():
-            if time.monotonic() > by_s or any(its.poll() for its in self.processes):
+            if time.monotonic() > by_s or self.has_failed():
                 tail = (self.out / "output.txt").read_text(errors="replace")[-5000:]
                 sys.exit(f"{tail}\n{self.system}: the job has not come to {what}")
             time.sleep(POLL_S)
@@ -160,6 +163,7 @@ class TorchftJob(Job):
     """A job of torchft, for which this process is the scheduler."""
 
     def begin(self) -> None:
+        self.workers: dict[int, subprocess.Popen] = {}  # by rank
         options = [f"--bind=127.0.0.1:{LIGHTHOUSE_PORT}", f"--min_replicas={self.args.ranks - 1}"]
         options += [] if self.system == "defaults" else self.args.tuned.split()
         path = self.out / "lighthouse.py"  # it reads the command line of a script
@@ -172,9 +176,18 @@ class TorchftJob(Job):
             self.give(rank)
 
     def give(self, rank: int) -> None:
-        worker = self.waiting.pop() if self.waiting else self.start_worker()
+        worker = self.workers[rank] = self.waiting.pop() if self.waiting else self.start_worker()
         timeout_s = DEFAULT_TIMEOUT_S if self.system == "defaults" else self.args.tuned_timeout
         worker.stdin.write(f"{json.dumps([rank, timeout_s])}\n".encode())
+
+    def has_failed(self) -> bool:
+        """Replace a survivor that has ended with a timeout, as a scheduler would."""
+        for rank, worker in self.workers.items():
+            if self.kills_s and worker.poll():
+                print(f"rank {rank} has failed, too, and is started again", file=sys.stderr)
+                self.processes.remove(worker)
+                self.give(rank)
+        return super().has_failed()
 
     def start_worker(self) -> subprocess.Popen:
         return self.start(sys.executable, *self.workload("torchft"))

@@ -1,9 +1,9 @@
 """Kills ranks of one long job at random moments, and counts the steps that each kill repeats.
 
 The job is transformer.py with FSDP2 and default options. This process sends each SIGKILL to a
-random rank, at a uniformly random moment within one usual step after a batch has begun. So the
-share of the kills that hit the optimizer step is its share of the time. The benchmark fails unless
-the job has the bits of torchrun without a fault.
+random rank, at a uniformly random moment within two steps. It leaves out the first two steps after
+a recovery: they are longer than usual, so their optimizer steps would seldom be hit. The benchmark
+fails unless the job has the bits of torchrun without a fault.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Log:
 
 def train(launcher: str, out: Path, args: argparse.Namespace, *more: str) -> None:
     command = [*command_of(launcher), f"--nproc-per-node={NUM_RANKS}", f"--log-dir={out / 'logs'}"]
-    command += [f"--max-restarts={10 * args.kills}", str(HERE / "transformer.py"), "--kind=fsdp"]
+    command += [str(HERE / "transformer.py"), "--kind=fsdp"]
     run([*command, f"--out={out}", f"--layers={args.layers}", *more], out, timeout_s=TIMEOUT_S)
 
 
@@ -69,7 +69,7 @@ def kill(log: Log, job: Future[None], args: argparse.Namespace) -> None:
     print(f"a step takes {step_s:.2f} s, and its optimizer {optimizer_s / step_s:.1%} of that")
     repeated = []
     for _ in range(args.kills):
-        time.sleep(max(batches[-1].time_s + random.uniform(0, step_s) - time.monotonic(), 0))
+        time.sleep(max(batches[-1].time_s + random.uniform(1, 3) * step_s - time.monotonic(), 0))
         victim = random.choice(log.at("protected")[-NUM_RANKS:])
         killed_s = time.monotonic()
         os.kill(victim.pid, signal.SIGKILL)
@@ -77,6 +77,8 @@ def kill(log: Log, job: Future[None], args: argparse.Namespace) -> None:
         last = [its for its in log.at("batch") if its.pid == victim.pid][-1]
         repeated.append(max(last.step - batches[0].step, 0))
         print(f"step {last.step}: {repeated[-1]} repeated", file=sys.stderr)
+        # A job gives up after three faults without a new step.
+        batches = log.wait_for_batches(job, killed_s, 2 + repeated[-1] + bool(repeated[-1]))
     print(f"{repeated.count(0)} of {args.kills} kills have repeated no step")
     print(f"the others have repeated {sorted(filter(None, repeated))} steps", flush=True)
 
