@@ -126,7 +126,7 @@ class _Content(NamedTuple):
 
 
 class _Copies(NamedTuple):
-    """What a commit writes on one device. It is laid out again only if its `form` changes."""
+    """The blocks that a commit writes on one device. They are replaced only if `form` changes."""
 
     form: object
     block: Block
