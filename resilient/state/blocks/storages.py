@@ -101,10 +101,15 @@ class Extent(NamedTuple):
     def fits(self, storage: UntypedStorage) -> bool:
         return (self.block.device, self.num_bytes) == (storage.device, storage.nbytes())
 
-    def give_to(self, storage: UntypedStorage) -> None:
-        """Let a storage and all of its tensors use these bytes, with their present values."""
-        swap_memory(storage, self.storage())
-        _extents[storage] = self
+    def give_to(self, storage: UntypedStorage) -> UntypedStorage:
+        """Let a storage and all of its tensors use these bytes, with their present values.
+
+        Returns:
+            Another storage, which has the old memory.
+        """
+        swap_memory(storage, old := self.storage())
+        _extents[storage] = _extents.pop(old)
+        return old
 
 
 def extent_of(storage: UntypedStorage) -> Extent | None:

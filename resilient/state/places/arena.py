@@ -33,6 +33,7 @@ from resilient.protocol import arenas
 from resilient.protocol.arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.protocol.model import StateCopy
 from resilient.state.blocks import gpu, host, storages
+from resilient.state.blocks.old_memory import OldMemory
 from resilient.state.blocks.storages import ROW_BYTES, Block, Extent, extent_of, rounded_up
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.manifest import Manifest, Metadata
@@ -157,6 +158,7 @@ class Arena:
         self._sealed: _Content | None = None  # with a checksum
         self._copies: dict[torch.device, _Copies] = {}
         self._inherited: dict[str, Extent] = {}
+        self._old_memory = OldMemory()
         # The large tensors that the last call of `move_in` has found outside of the arena.
         self._outside_names: set[str] = set()
         self._outside: WeakSet[UntypedStorage] = WeakSet()
@@ -179,7 +181,7 @@ class Arena:
     def move_in(self, tensors: Tensors) -> dict[str, Extent]:
         """Move the large storages into the arena, and return the extent of each tensor there.
 
-        No other thread may use the tensors. A tensor that the script replaces in each step stays
+        Other threads may only read them. A tensor that the script replaces in each step stays
         outside, because new memory costs more than a copy. So does a storage that also has much
         else, such as gradients, because these would spoil the checksum. A block that is less than
         half used is given up.
@@ -215,11 +217,13 @@ class Arena:
             torch.cuda.synchronize(self._device)  # any stream may use the old memory
         for storage, extent in self._find_room(moving):
             extent.storage().copy_(storage)
-            extent.give_to(storage)
+            self._old_memory.retire(extent.give_to(storage))
             self.moved_bytes += extent.num_bytes
             if self.moved_bytes - trimmed >= _TRIM_BYTES:
                 host.trim_heap()
                 trimmed = self.moved_bytes
+                if self._old_memory.is_too_large():
+                    break
         if moving and self._device != _HOST:
             torch.cuda.synchronize(self._device)  # any stream may use the new memory
 
@@ -335,6 +339,7 @@ class Arena:
             self._record = self._record._replace(seal=arenas.UNSEALED)
             self._sealed, self.adopted = None, []
         host.drop_copies_for_children()
+        self._old_memory.free_unused()
 
     def has_changed(self, tensors: Tensors) -> bool:
         """Return whether there is a checksum, and these tensors of its part have other values."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
+import threading
 import traceback
 import warnings
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -14,6 +18,7 @@ import torch
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.protocol.arenas import NodeArenas, start_of
 from resilient.protocol.model import StateCopy
+from resilient.state.blocks import old_memory
 from resilient.state.blocks.storages import extent_of, is_own_memory, watch_addresses
 from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
 from resilient.state.objects.fills import take_over
@@ -21,16 +26,17 @@ from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
 from resilient.state.snapshot import StateSnapshot, Tensors
+from tests.support.waiting import WAIT_S, wait_until
 
 LABEL = StateCopy(7, "arena", 0, 1, 2, 5)
 LARGE_BYTES = 3 << 20
 
 
 @pytest.fixture
-def node() -> Iterator[NodeArenas]:
+def node() -> NodeArenas:
     node = NodeArenas.create()
-    yield node
-    os.close(node.fd)
+    weakref.finalize(node, os.close, node.fd)  # a block needs the file when it is collected
+    return node
 
 
 def used_bytes(node: NodeArenas) -> int:
@@ -207,6 +213,40 @@ def test_memory_that_others_use_does_not_move(node):
         assert not arena.has_changed(state)
 
     in_killed_process(node, share)
+
+
+def test_a_thread_can_save_a_tensor_while_it_moves(node):
+    state, arena = {"large": torch.ones(10 << 20)}, Arena(node)  # `free` unmaps so much memory
+    has_address, has_moved = threading.Event(), threading.Event()
+
+    class SlowFile(io.BytesIO):
+        def write(self, data):
+            if len(data) == state["large"].nbytes:
+                has_address.set()
+                has_moved.wait(WAIT_S)
+            return super().write(data)
+
+    with ThreadPoolExecutor() as pool:
+        saving = pool.submit(torch.save, state, file := SlowFile())
+        assert has_address.wait(WAIT_S) and arena.move_in(state)
+        has_moved.set()
+        saving.result()
+    assert torch.load(io.BytesIO(file.getvalue()))["large"].eq(1).all()
+
+
+def test_the_old_memory_is_freed_when_no_thread_is_busy(node):
+    def move(arena: Arena) -> None:
+        state, lock = {"large": torch.ones(10 << 20)}, threading.Lock()
+        with lock:
+            (thread := threading.Thread(target=lambda: lock.acquire())).start()
+            wait_until(old_memory._is_any_thread_busy, "the thread is in its call")
+            arena.move_in(state)
+        thread.join()
+        (old,) = map(weakref.ref, arena._old_memory._kept)
+        arena.unseal()
+        assert old() is None
+
+    in_killed_process(node, move)  # which has none of the threads of pytest
 
 
 def test_the_compiler_does_not_see_the_watch(node):
