@@ -55,6 +55,8 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         parameter: for optimizer state, the name of its parameter, if it has one.
         is_like_parameter: the tensor is divided like this parameter, on every mesh.
         is_frozen: this is a parameter that is not expected to change; see frozen.py.
+        dim_order: the order of the dims in memory, for optimizer state that has an unusual one.
+            The result of a sum depends on it. A file always has the contiguous order.
     """
 
     kind: Kind
@@ -67,6 +69,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     parameter: str = ""
     is_like_parameter: bool = False
     is_frozen: bool = False
+    dim_order: tuple[int, ...] = ()
 
     @property
     def spans(self) -> tuple[tuple[Span, ...], ...]:
@@ -85,6 +88,8 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
 
     def is_consistent(self) -> bool:
         """Return whether the boxes fill the local tensor. An empty one may have any shape."""
+        if self.dim_order and sorted(self.dim_order) != list(range(len(self.local_shape))):
+            return False
         expected = tuple(sum(stop - start for start, stop in spans) for spans in self.spans)
         return expected == self.local_shape or (0 in expected and 0 in self.local_shape)
 

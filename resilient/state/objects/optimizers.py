@@ -167,7 +167,10 @@ class ProtectedOptimizer(Protectable):
         is_like &= not is_counter(key, tensor.shape)
         scope = Scope.OWN if is_dtensor(param) and not is_like else Scope.SHARED
         entry = entry_of(key, tensor if is_like else local_tensor(tensor), "states", scope)
-        return structs.replace(entry, parameter=parameter, is_like_parameter=is_like)
+        order = () if is_dtensor(tensor) else _unusual_order(tensor, local_tensor(param))
+        return structs.replace(
+            entry, parameter=parameter, is_like_parameter=is_like, dim_order=order
+        )
 
     def _read_groups(self) -> list[ParameterGroup]:
         """Return the encoded hyperparameters. Schedulers change them, so they are compared at each
@@ -217,8 +220,8 @@ class ProtectedOptimizer(Protectable):
         strides.
 
         The result is `tensor` itself if it fits, or else a copy. It has the device and the memory
-        format of its parameter. But as in `Optimizer.load_state_dict`, a `step` counter that was on
-        the CPU usually stays there.
+        format of its parameter, unless the entry has a `dim_order`. But as in
+        `Optimizer.load_state_dict`, a `step` counter that was on the CPU usually stays there.
 
         Args:
             key: the name of the tensor, see `tensors`.
@@ -234,7 +237,9 @@ class ProtectedOptimizer(Protectable):
         if entry.device == "cpu" and key.endswith(".step") and not self._steps_on_device(index):
             device = torch.device("cpu")
         like = torch.empty(shape, device="meta")
-        if tuple(shape) == tuple(param.shape):
+        if entry.dim_order and not (entry.is_like_parameter and is_dtensor(self.params[index])):
+            like = torch.empty_permuted(shape, entry.dim_order, device="meta")
+        elif tuple(shape) == tuple(param.shape):
             like = torch.empty_like(param, device="meta")
         if tensor is not None and (tensor.device, tensor.stride()) == (device, like.stride()):
             return tensor
@@ -327,7 +332,20 @@ def _is_alike(old: Any, new: Any) -> bool:
         old.device_mesh is not new.device_mesh or old.placements != new.placements
     ):
         return False
+    if old.layout is new.layout is torch.strided and old.stride() != new.stride():
+        return False
     return (old.shape, old.dtype, old.device) == (new.shape, new.dtype, new.device)
+
+
+def _unusual_order(tensor: Tensor, param: Tensor) -> tuple[int, ...]:
+    """Return `Entry.dim_order`. For example, `torch.linalg.qr` returns its result by columns."""
+    if not tensor.layout is param.layout is torch.strided:
+        return ()
+    strides, has_its_shape = tensor.stride(), tensor.shape == param.shape
+    is_plain = tensor.is_contiguous() and (param.is_contiguous() or not has_its_shape)
+    if is_plain or (has_its_shape and strides == param.stride()) or 0 in strides:
+        return ()
+    return tuple(sorted(range(tensor.dim()), key=lambda dim: -strides[dim]))
 
 
 def _placement_of(tensor: Any) -> tuple[Any, ...]:

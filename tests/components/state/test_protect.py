@@ -1210,7 +1210,7 @@ def test_rewind_before_the_first_batch():
     assert torch.equal(torch.get_rng_state(), state), "only before the first step"
 
 
-def test_strides_are_those_of_the_parameter():
+def test_the_state_of_an_optimizer_keeps_its_strides():
     def build(model=None):
         model = model or nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last)
         return {"model": model, "optimizer": torch.optim.Adam(model.parameters())}
@@ -1220,6 +1220,9 @@ def test_strides_are_those_of_the_parameter():
     for step in itertools.chain((1, 2)):
         run.model(torch.ones(1, 3, 5, 5)).sum().backward()
         run.optimizer.step()
+        state = run.optimizer.state[run.model.weight]
+        state["basis"] = torch.eye(4) if step == 1 else torch.linalg.qr(torch.rand(4, 4)).Q
+        state["exp_avg_sq"] = state["exp_avg_sq"].contiguous()
         protected.commit(step)
     snapshot = protected.live.snapshot(2)
     new = build()
@@ -1229,6 +1232,8 @@ def test_strides_are_those_of_the_parameter():
     registry.restore(snapshot)
     weight = new["model"].weight
     assert new["optimizer"].state[weight]["exp_avg"].stride() == weight.stride()
+    for name, tensor in new["optimizer"].state[weight].items():
+        assert tensor.stride() == state[name].stride(), name
     assert_same(new["optimizer"].state_dict(), run.optimizer.state_dict())
 
 
