@@ -9,6 +9,7 @@ import pytest
 
 from resilient_run.workers import gpu_keeper
 from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.jobs.recovery.cluster.test_health import Probe
 from tests.jobs.recovery.harness import assert_same_state
 from tests.jobs.recovery.sharding import test_shards as shards
 from tests.jobs.recovery.sharding.test_shards import LARGE, NO_COPIES, SCRIPT, whole
@@ -42,6 +43,25 @@ def test_a_shard_survives_a_kill_a_sticky_error_and_the_death_of_all_ranks(launc
     run = shards.broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
     assert [point["step"] for point in shards.resume_points_of(run)] == [3, 6, 9]
     assert shards.large_bytes_copied(run) == [0] * 4
+
+
+@needs_gpus(2)
+@pytest.mark.slow
+def test_an_arena_is_given_up_if_its_gpu_is_full_or_fails_a_check(launch, launcher, whole):
+    faults = "next-kill:batch:1:7", "full:set-up:1:7", "next-gated-kill:batch:1:12"
+    arguments, probe = (LARGE, *(f"--fault={its}" for its in faults)), Probe(launcher, "probe")
+    options = ON, "--memory-checkpoint-every=5", "--hang-timeout=off", *probe.options
+    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2)
+    job.wait_until((job.out / "at-gate").exists, "step 12 is sealed")
+    probe.say(("exclude", 1))
+    job.wait_until(lambda: job.process.events("HealthCheckFailed"), "the check fails")
+    probe.say()
+    job.wait_until(lambda: job.process.events("HealthRestored"), "the check passes")
+    (job.out / "open").touch()
+    run = job.wait()
+    assert run.code == 0, run.text()
+    assert [point["step"] for point in shards.resume_points_of(run)] == [7, 5, 10], run.text()
+    assert_same_state(run, whole(LARGE, num_ranks=2))
 
 
 @only_emulated

@@ -285,9 +285,13 @@ class MemoryCheckpoints:
         # The training waits for the first copy that is needed, so its delay says nothing.
         self._last_delay_s = 0.0 if role.is_needed else math.inf
         self._num_steps_to_arrive = self._num_bytes_refused = 0
-        self._next = step if self._role.is_needed else step + self._interval
+        self._plan_first(step if self._role.is_needed else step + self._interval)
+
+    def _plan_first(self, step: int) -> None:
+        """Choose this step for the first checkpoint of the generation."""
+        self._next = step
         # The first agreement only finds the memory, so it does not wait for a long interval.
-        self._due = min(self._next, step + MIN_INTERVAL) if every else sys.maxsize
+        self._due = min(step, self._first_step + MIN_INTERVAL) if self._interval else sys.maxsize
 
     def keep_best(
         self,
@@ -331,7 +335,7 @@ class MemoryCheckpoints:
             is_safe = its_id == sharding_id and num_racks >= 1 + self._role.has_peers
             if is_safe and (is_needed or may_be_older):
                 earliest = self._first_step + self._is_automatic
-                self._next = self._due = max(step + self._interval, earliest)
+                self._plan_first(max(step + self._interval, earliest))
             self._erase_up_to((self._generation, -1))
 
     @property

@@ -107,6 +107,11 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         wait_at_gate(lambda: all(map(Path.exists, paths)))
     if kind.startswith("next-") and job.device.type == "cuda":
         torch.cuda.synchronize()  # a seal is void until the GPU has reached it
+    if "gated" in kind:
+        note("at-gate", "")
+        wait_at_gate((ARGS.out / "open").exists)
+    if kind == "full":
+        torch.empty(1 << 39, dtype=torch.uint8, device=job.device)
     if "wild" in kind:
         local_tensor(next(iter(job._call.context.protected.live.tensors().values()))).data[0] += 1
     if kind.endswith("assert"):
@@ -141,6 +146,7 @@ def main(job: resilient.Job) -> None:
     global ASIDE
     ASIDE = dist.new_group()
     is_new = not job._call.context.protected.context.options
+    fault(job, "set-up")
     modules = {"model": build(job)} | ({"average": build(job)} if ARGS.average else {})
     model = modules["model"]
     optimizer = Momentum(model.parameters(), lr=0.05)
