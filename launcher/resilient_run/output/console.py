@@ -125,7 +125,7 @@ class Console:
         told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
-                self._tell_published(effect.plan, before)
+                self._tell_published(effect.plan, before, after.committed_step)
             elif not (isinstance(effect, ev.Persist) and after.ending and after.ending.problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
 
@@ -236,7 +236,7 @@ class Console:
         what = f"continue from step {plan.resume_point.step}" if plan.generation else "start"
         self.say(f"{plan.world_size} ranks on {plan.num_nodes} nodes {what}")
 
-    def _tell_published(self, plan: Plan, before: JobState) -> None:
+    def _tell_published(self, plan: Plan, before: JobState, committed_step: int) -> None:
         """Print from where a generation continues."""
         point, self._told, self._told_network = plan.resume_point, set(), False
         if plan.generation == 0:
@@ -244,14 +244,13 @@ class Console:
                 self.say(f"continuing from step {point.step}, from disk")
             return
         source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(point.kind)
+        source = source or _memory_of(plan, before, committed_step)
         lost = list(iterate(from_spans(point.lost)))
         note = f"; in memory {lost_text(lost, point.num_shards)}" if lost else ""
         ranks = "1 rank continues" if plan.world_size == 1 else f"{plan.world_size} ranks continue"
         if plan.in_new_processes:
             ranks += " in new processes"
-        self.say(
-            f"{ranks} from step {point.step} (from {source or _memory_of(plan, before)}{note})"
-        )
+        self.say(f"{ranks} from step {point.step} (from {source}{note})")
 
     def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
         if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
@@ -378,14 +377,14 @@ def _who(plan: Plan | None, worker: Worker) -> str:
     return f"worker {worker.number}" if rank is None else f"rank {rank}"
 
 
-def _memory_of(plan: Plan, before: JobState) -> str:
+def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
     resume_point, last = plan.resume_point, before.plan
     copies = [its for of_node in before.in_memory.values() for its in of_node]
     if any(its.source == "arena" and resume_point.is_in(its) for its in copies):
         return "the shards in memory" if resume_point.sharding_id else "the memory of the dead rank"
     in_memory = {its.step for its in copies if its.distance}
     # The state of a living rank is at most one step behind that of a lost rank.
-    if resume_point.step in in_memory and resume_point.step < before.committed_step - 1:
+    if resume_point.step in in_memory and resume_point.step < committed_step - 1:
         return "a memory checkpoint"
     source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
     if last is None or source_ranks.isdisjoint(member.worker for member in last.members):

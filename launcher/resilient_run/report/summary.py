@@ -275,6 +275,7 @@ class Summarizer:
         self.recoveries: list[Recovery] = []
         self.scale_ups: list[Standstill] = []
         self.num_steps = 0
+        self.step = 0  # lower than `num_steps` while steps are repeated
         self.usual_step_s: float | None = None
         self.num_spare_deaths = 0
         self.excluded: set[Slot] = set()
@@ -330,7 +331,7 @@ class Summarizer:
         return fault.rank is not None and not is_ordered
 
     def _begin(self, now_s: float) -> _Open:
-        known = self.num_steps, self.generation, self.world_size, self.first_step
+        known = self.step, self.generation, self.world_size, self.first_step
         self.open = _Open(now_s, *known, [_RecoveryFaults()])
         return self.open
 
@@ -372,7 +373,15 @@ class Summarizer:
             self._enter(inputs.published.plan, now_s)
         for joined in inputs.inventories:
             self.managed |= joined.managed
-            self.num_steps = max([self.num_steps, *(report.step for report in joined.workers)])
+            self._reach(max((report.step for report in joined.workers), default=0))
+
+    def _reach(self, step: int) -> None:
+        self.step, self.num_steps = max(self.step, step), max(self.num_steps, step)
+        if (recovery := self.open) is not None and recovery.world_size is None:
+            # The steps of a lost node are unknown. The other nodes had the same number of steps.
+            faults = recovery.attempts[0].faults
+            if faults and faults[0].kind is FaultKind.NODE_LOST:
+                recovery.step = self.step
 
     def _count_steps(self, event: ev.Message, now_s: float) -> None:
         """Note the newest committed step and the newest step on disk."""
@@ -380,7 +389,7 @@ class Summarizer:
         if isinstance(event, ev.Persisted):
             on_disk = event.step
         elif not isinstance(event, InBucket):
-            self.num_steps = max(self.num_steps, getattr(event, "step", 0))
+            self._reach(getattr(event, "step", 0))
         if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
             self.persisted_step = None
             self.doubted_step = max(self.doubted_step, event.error.checkpoint.step)
@@ -390,7 +399,7 @@ class Summarizer:
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
             self.first_step = self.first_step or (now_s, event.step)
         if isinstance(event, ev.WorkerExited) and not self.managed:
-            self.num_steps = max(self.num_steps, event.optimizer_steps or 0)
+            self._reach(event.optimizer_steps or 0)
 
     def _apply(self, effect: ev.Effect, record: Record) -> None:
         match effect:
@@ -418,7 +427,7 @@ class Summarizer:
         self._note_generation(plan, now_s)
         if plan.mesh and is_chosen(plan):
             self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
-        self.first_step = None
+        self.first_step, self.step = None, plan.resume_point.step
         if self.entered_s is None:
             self.entered_s, self.resumed_step = now_s, plan.resume_point.step
         if self.open is not None:
@@ -428,7 +437,6 @@ class Summarizer:
             self.open.joined_s = self.open.set_up_s = self.open.restored_s = None
             self.open.next_generation = self.generation
             self.open.resume_step = plan.resume_point.step
-            # The steps of a lost node are unknown. The other nodes had the same number of steps.
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
             self.open.attempts.append(_RecoveryFaults())
@@ -440,7 +448,7 @@ class Summarizer:
                 self.open.started_s = now_s
                 self.open.world_size = plan.world_size
                 self._close(now_s, restart=True)
-            self.num_steps = 0
+            self.num_steps = self.step = 0
         self._note_generation(plan, now_s)
 
     def _note_generation(self, plan: Plan, now_s: float) -> None:
@@ -478,7 +486,7 @@ class Summarizer:
             if self.open is not None:
                 self._close(None)
             else:
-                self._use(self.generation, self.first_step, now_s, self.num_steps)
+                self._use(self.generation, self.first_step, now_s, self.step)
 
     def _use(
         self, generation: int, first: tuple[float, int] | None, left_s: float, step: int
@@ -493,9 +501,6 @@ class Summarizer:
         assert self.open is not None
         began_s = self.open.first_seen_s
         if self.open.has_faults:
-            faults = self.open.attempts[0].faults
-            if self.open.world_size is None and faults and faults[0].kind is FaultKind.NODE_LOST:
-                self.open.step = max(self.open.step, self.num_steps)  # as in `_enter`
             self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over

@@ -456,9 +456,9 @@ class Restoration:
         held = [(from_ranks(ranks), (StateCopy(*fields),)) for fields, ranks in holders.items()]
         if not held:
             raise CheckpointMissing(
-                f"the ranks had the state of step {step}, but the train function has changed it "
-                "before job.protect(): create modules with job.build(), and initialise them in its "
-                "factory",
+                f"the state of step {step} was written after its commit. If the train function has "
+                "changed it before job.protect(): create modules with job.build(), and initialise "
+                "them in its factory",
                 step=step,
             )
         if (choice := choose_copies(held)) is None:

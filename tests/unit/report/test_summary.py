@@ -334,6 +334,23 @@ def test_a_node_that_is_lost_in_the_end_is_lost_at_the_newest_step(growing_job: 
     assert summary_of(job).recoveries[-1].step == 90
 
 
+def test_the_steps_that_a_lost_node_costs_are_counted(tmp_path: Path) -> None:
+    job = Job(tmp_path / "journal", persists=True, max_nodes=4, last_call_s=0.0, grow_delay_s=0.0)
+    job.feed(0.2, ev.TimePassed())
+    job.start()
+    others_come(job, 3.0, "b")
+    for rank in range(4):
+        job.interrupt(3.6, rank, 41)
+    job.enter(3.7, joined_s=3.8, restored_s=4.0)
+    job.step_all(4.7, 42)
+    job.feed(9.0, ev.NodeLeft("b", certain=True))
+    for rank in range(4):
+        job.die(9.1, rank=rank, step=90, persisted_step=70)
+    job.ready_all(9.2)
+    job.feed(80.0, ev.TimePassed())  # the node has not come back
+    assert summary_of(job).recoveries[-1].num_redone == 20
+
+
 def test_the_pace_of_each_mesh_is_told(growing_job: Job) -> None:
     """From the first step of a generation until its fault began: what `Parallel(step_s=...)` is."""
     job = growing_job
@@ -389,6 +406,13 @@ def test_steps_made_again_after_a_resume_point_from_disk(tmp_path: Path) -> None
     assert (recovery.step, recovery.resume_step, recovery.num_redone) == (40, 30, 10)
     assert summary.lost_s == pytest.approx(0.5 + 10 * 0.5)
     assert "10 steps repeated, from step 30 on" in summary_text(summary)
+
+    for rank in job.ranks():  # before the job has caught up
+        job.die(5.0, rank=rank, step=33, persisted_step=30)
+    job.ready_all(5.2)
+    job.enter(5.2, joined_s=5.3, restored_s=5.4)
+    job.step_all(5.5, 31)
+    assert [its.num_redone for its in summary_of(job).recoveries] == [10, 3]
 
 
 def test_running_job(job: Job) -> None:
