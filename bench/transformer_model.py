@@ -13,6 +13,8 @@ class Transformer(nn.Module):
     def __init__(self, num_layers: int, width: int, num_words: int) -> None:
         super().__init__()
         self.embedding = nn.Embedding(num_words, width)
+        # As in GPT-2. Larger scores give subnormal probabilities, which make a CPU slow at times.
+        nn.init.normal_(self.embedding.weight, std=0.02)
         self.blocks, num_heads = nn.Sequential(), width // HEAD_WIDTH
         for _ in range(num_layers):
             block = nn.TransformerEncoderLayer(width, num_heads, 4 * width, batch_first=True)
