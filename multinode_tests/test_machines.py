@@ -22,7 +22,7 @@ import pytest
 from multinode_tests import checkers, hosts
 from multinode_tests.history import History
 from multinode_tests.hosts import Host, Network
-from multinode_tests.jobs import Agent, Job, on_standby
+from multinode_tests.jobs import JOB_TIMEOUT_S, Agent, Job, on_standby
 from resilient_run.commands import tools
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import summarize
@@ -103,11 +103,15 @@ class Cluster:
         """The step from which the newest generation has continued."""
         return max(self.job.history.of("enter"), key=lambda its: its.generation).step
 
+    def wait_without_steps(self, condition: Callable[[], Any], what: str) -> Any:
+        """Wait for the agents. `Job.wait_until` would use up more steps on a slower machine."""
+        return wait_until(condition, what, self.job.seen, JOB_TIMEOUT_S)
+
     def leader(self) -> Agent:
         def find() -> Agent | None:
             return next((its for its in self.living if its.said("this node leads")), None)
 
-        return self.job.wait_until(find, "a node leads")
+        return self.wait_without_steps(find, "a node leads")
 
     def page(self, host: Host) -> dict[str, Any]:
         """Return the data of the live page."""
@@ -131,7 +135,9 @@ class Cluster:
         ready = f"node {agent.host.name} has no rank: ready, and has passed the node test"
         self.job.wait_progress(1)
         for its in (self.leader(), agent):
-            self.job.wait_until(lambda its=its: ready in status(its), "the standby node is ready")
+            self.wait_without_steps(
+                lambda its=its: ready in status(its), "the standby node is ready"
+            )
 
     def settle(self, *, with_standby: bool = True) -> Host:
         """Wait until the job could lose any node, and return the host for the next fault."""
@@ -181,11 +187,13 @@ class Cluster:
             past = self.page(leader.host)["past"] or {}
             return any(map(line.search, past.get("health", ())))
 
-        job.wait_until(is_on_page, "the live page names the node")
+        self.wait_without_steps(is_on_page, "the live page names the node")
         report = summary_text(summarize(read_journal(find_journal(str(leader.logs)))))
         assert line.search(report), report
         if not any(its.startswith("--inject") for its in job.options):
-            job.wait_until(lambda: f"\n{host.name} " in self.machine_file(), "the file lists it")
+            self.wait_without_steps(
+                lambda: f"\n{host.name} " in self.machine_file(), "the file lists it"
+            )
         # A question for a name would delay a recovery by 10 s here, because nobody answers it.
         assert not any(its.host.num_datagrams() for its in self.living), job.seen()
         host.kill()
