@@ -18,7 +18,7 @@ from torch import UntypedStorage
 from resilient.host_memory import free_memory_bytes
 
 MAX_CALL_S = 60.0
-"""No call is taken to read one tensor for longer. A thread in `time.sleep` always looks busy."""
+"""Old memory is freed after this time, because a thread in `time.sleep` always looks busy."""
 
 
 class OldMemory:
