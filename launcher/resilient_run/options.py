@@ -26,6 +26,7 @@ from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
 from resilient.errors import ConfigError
+from resilient.protocol.anomalies import StepSpans, joined_steps
 from resilient.protocol.injections import KINDS
 from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
@@ -90,6 +91,7 @@ class Options:
     checkpoint_copy_to: str = ""
     resume_from: int = 0
     verify_every: int = 0
+    on_nan: str = "stop"
     memory_checkpoint_every: int | None = None
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
     signals: tuple[int, ...] = field(default=(15, 2, 1, 3))
@@ -202,6 +204,14 @@ def _address(text: str) -> tuple[str, int]:
         host_port = text if ":" in text else f"{addresses.LOOPBACK}:{text}"
         return split_host_port(host_port, -1)
     raise ValueError("must be PORT or HOST:PORT, such as 8080 or 0.0.0.0:8080")
+
+
+def _steps(text: str) -> StepSpans:
+    found = [re.fullmatch(r"(\d{1,15})(?:-(\d{1,15}))?", its.strip()) for its in text.split(",")]
+    runs = [(int(its[1]), int(its[2] or its[1])) for its in found if its]
+    if len(runs) < len(found) or any(first > last for first, last in runs):
+        raise ValueError("must be steps and ranges of steps, as 7,20-24")
+    return joined_steps(runs)
 
 
 def _local_ranks(text: str) -> set[int]:
@@ -357,8 +367,16 @@ TABLE = {
            "slower than the others. With replace, it also gets a new process, or a standby node "
            "takes over from its node. Without one, a very slow device is excluded.",
            default="report"),
-    Option("--verify-every STEPS", JOB, "The steps between two comparisons of the state of all "
-           "ranks, which find silent data corruption. By default there are none.",
+    Option("--on-nan {stop,skip,ignore}", JOB, "What the job does if a step leaves NaN or new "
+           "infinities in the parameters or the optimizer each time, also on other hardware: stop "
+           "with the last good step, or skip this step. With ignore, it never looks for them.",
+           default="stop"),
+    Option("--max-skips N", JOB, "How often the job may decide to skip steps. The next time, it "
+           "stops.", default=10, minimum=0),
+    Option("--skip-steps LIST", JOB, "Leave out the batches of these steps, such as 7,20-24.",
+           default="", read=_steps),
+    Option("--verify-every STEPS", JOB, "The steps between two checks for silent data corruption. "
+           "Each one computes a step twice, and compares the replicas. By default there are none.",
            default=0, minimum=0),
     Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
            default=[]),

@@ -25,7 +25,7 @@ def find_mismatch(
     Args:
         checksums: the checksum of each rank after this step.
         earlier: the mismatch that made the job return to a checkpoint, if any.
-        is_first: this is the first comparison of the generation.
+        is_first: this is the first comparison since a rank may have sent its state to others.
     """
     usual, num_usual = Counter(checksums).most_common(1)[0]
     if num_usual == len(checksums):

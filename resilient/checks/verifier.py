@@ -34,7 +34,7 @@ class Verifier:
     def __init__(self, every: int, resume_point: ResumePoint) -> None:
         self.every = every
         self.last_due_step: int | None = None
-        self._has_one_source = len(resume_point.source_ranks) == 1
+        self._num_sources = len(resume_point.source_ranks)
         self._earlier = resume_point.mismatch
         self._first_step = resume_point.step
         self.compared_step: int | None = None
@@ -51,10 +51,8 @@ class Verifier:
         is_first, is_again = self.compared_step is None, self.compared_step == step
         self.compared_step = step
         if not dist.is_initialized() or dist.get_world_size() == 1:
-            if is_first:
-                say("--verify-every cannot find anything while the job has only one rank")
             return None
-        if is_first and self._has_one_source and self._earlier is None and dist.get_rank() == 0:
+        if is_first and self._num_sources == 1 and self._earlier is None and dist.get_rank() == 0:
             say(
                 f"all ranks got the state of step {step} from one rank, so --verify-every cannot "
                 "check the steps since its last comparison"
@@ -62,7 +60,8 @@ class Verifier:
         sums = encode(sorted(checksums_of(tensors).items()))
         own, earlier = digest_of(sums), self._earlier
         checksums = tuple(checksum for (checksum,) in gather_words([own], None))
-        if mismatch := find_mismatch(step, checksums, earlier, is_first=is_first):
+        was_sent = is_first and (earlier is not None or self._num_sources < len(checksums))
+        if mismatch := find_mismatch(step, checksums, earlier, is_first=was_sent):
             verified_step, checksum = self._verified or (max(step - 1, 0), None)
             return replace(
                 mismatch,

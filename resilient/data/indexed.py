@@ -42,6 +42,7 @@ from resilient.state.small.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
+_MAX_NAMED = 256  # samples in a message
 
 SAMPLES = "samples"
 """The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
@@ -438,6 +439,14 @@ class Indexed:
         if current.dealer.cuts and self.division.batch_size == 1:
             self._loading.check_joins(request.indices)
         return data, workers
+
+    def describe(self, position: Position) -> str:
+        indices = [its.indices for its in self._requests.values()]
+        if self._loading.is_batched:
+            indices = [index for batch in indices for index in batch]
+        shown = ", ".join(map(str, indices[:_MAX_NAMED]))
+        more = len(indices) - _MAX_NAMED
+        return f"the samples {shown}" + (f" and {more} more" if more > 0 else "")
 
     def peek(self, epoch: int) -> Any:
         position = Position(epoch, 0)

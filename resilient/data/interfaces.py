@@ -87,6 +87,9 @@ class Source(Protocol):
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         """Return the data of a microbatch of the newest global batch."""
 
+    def describe(self, position: Position) -> str:
+        """Return in words which samples this rank has of the newest global batch."""
+
     def peek(self, epoch: int) -> Any:
         """Return the data of this rank's first microbatch of an epoch, without a collective."""
 

@@ -319,6 +319,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if isinstance(self.source, Indexed):
             self.source.take_back()
 
+    def describe_batch(self, name: str) -> str:
+        """Return in words this rank's share of the newest global batch. name: of this loader."""
+        position = Position(self._hooks.epoch, self._num_taken - 1)
+        return f"{self.source.describe(position)} of {name} in epoch {position.epoch}"
+
     def compare_data(self, has_peers: bool) -> bool:
         """Return whether all ranks seem to have the same data. Only then must the data be the same
         after a fault. Collective. A stream compares its batches instead."""

@@ -290,6 +290,12 @@ class Stream:
                 batches = [self._padding(position, place)]
         return self._join(batches, mix(batch_seed(self.division.seed, *position), place))
 
+    def describe(self, position: Position) -> str:
+        first = position.num_before * self.division.accumulate
+        batches = range(first, first + self.division.accumulate)
+        numbers = (", ".join(map(str, its)) for its in (batches, self._numbers))
+        return "batch {} in shard {}".format(*numbers)
+
     def peek(self, epoch: int) -> Any:
         numbers = self._numbers if self._joins else self._numbers[:1]
         with self._set_apart():

@@ -35,6 +35,11 @@ class GenerationContext:
         return self.world_size > 1 and dist.is_initialized()
 
     @property
+    def sizes(self) -> tuple[int, int, int]:
+        """The sizes (pp, dp, tp), also if the train function needs no mesh."""
+        return self.mesh or (1, self.world_size, 1)
+
+    @property
     def replica(self) -> tuple[int, int]:
         """The number of the replica to which this rank belongs, and the number of all replicas.
 

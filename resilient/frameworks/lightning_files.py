@@ -143,6 +143,7 @@ class SavedModels:
         return [absolute(getattr(logger, "save_dir", None) or root), str(logger and logger.name)]
 
     def _save(self, save: Any, trainer: Any, path: str) -> None:
+        self._job.check_finite()  # the callback removes an older file next
         save(trainer, path)
         if path not in self._saved:
             self._saved.append(path)

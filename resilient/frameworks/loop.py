@@ -99,8 +99,11 @@ class Loop(Protocol):
     def commit(self) -> None:
         """See `Job.commit`."""
 
+    def check_finite(self) -> None:
+        """Leave the generation if the state is poisoned. Unlike `verify`, this works in a step."""
+
     def verify(self) -> None:
-        """Compare the ranks if the user has asked for that, because the model may be saved next."""
+        """Check the state as far as the user wants it, because the model may be saved next."""
 
     def begin_section(self, name: str, *, may_write: bool = True) -> OpenSection:
         """Begin work between two steps. The adapter repeats it after a fault.

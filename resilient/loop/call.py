@@ -31,6 +31,7 @@ from resilient.errors import ConfigError
 from resilient.frameworks import accelerate, fabric, lightning_files
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop import choices, epochs, sections
+from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo, Rounds
@@ -79,6 +80,7 @@ class TrainCall:
         self.result = Result(context, generation_context, self.steps)
         self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
         self.monitors = Monitors(context, generation_context, self.steps)
+        self.anomalies = Anomalies(context, generation_context, self.steps, device)
         point = generation_context.resume_point
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
         may_lack = point.is_start and point.kind is ResumeKind.DISK
@@ -324,6 +326,8 @@ class TrainCall:
         steps.between_steps.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)
         steps.begin(step)
+        if not self.is_rehearsal:
+            self.anomalies.attach(objects)
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
         if self.epochs.loaders:
@@ -418,7 +422,7 @@ class TrainCall:
             return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"])
-        return generation_context.mesh or (1, generation_context.world_size, 1)
+        return generation_context.sizes
 
     def _is_rest_of_mesh(self) -> bool:
         """Return whether this is the only rank that is left of a mesh. Its script may leave FSDP2
@@ -563,6 +567,7 @@ class TrainCall:
         self.monitors.finish()
         if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
             self.context.protected.result.end_function()
+        self.anomalies.finish()
         self._stop_if_due()
         self.steps.check()
 
@@ -580,6 +585,7 @@ class TrainCall:
         self.epochs.close()
         self.result.close()
         self.monitors.close()
+        self.anomalies.close()
         if self._checks is not None:
             self._checks.close()
         for hooks in self._batch_hooks:

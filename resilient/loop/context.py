@@ -12,6 +12,7 @@ from typing import Protocol
 
 import torch
 
+from resilient.checks.repetition import Repetitions
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
 from resilient.loop.injector import Injector
@@ -102,6 +103,7 @@ class ProcessContext:
         streams: open sources of iterable data, which the next generation uses again.
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
+        repetitions: the steps that `--verify-every` computes twice.
     """
 
     client: AgentConnection
@@ -125,6 +127,7 @@ class ProcessContext:
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)
     fill_record: Record = field(default_factory=dict)
+    repetitions: Repetitions = field(default_factory=Repetitions)
 
     @property
     def page(self) -> Page:

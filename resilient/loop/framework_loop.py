@@ -90,6 +90,9 @@ class FrameworkLoop:
     def commit(self) -> None:
         self._call.commit()
 
+    def check_finite(self) -> None:
+        self._steps.check_finite()
+
     def verify(self) -> None:
         self._call.monitors.verify()
 

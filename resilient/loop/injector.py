@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import math
 import os
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NoReturn
 
 from resilient.errors import Interrupted
@@ -21,6 +22,8 @@ from resilient.protocol import injections
 from resilient.protocol.page import Page
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from resilient.state.protect import Protected
 
 _SLOW_S = 0.2
@@ -51,6 +54,7 @@ class Injector:
         self._num_caused: dict[int, int] = {}
         self._slow: list[injections.Injection] = []  # these make each further step slow
         self._rank = self._generation = 0
+        self._spoiled = -1, -1  # the generation and the step of the newest gradient
         self.points: frozenset[str] = frozenset()
 
     def arm(self, specs: tuple[str, ...], *, rank: int, generation: int) -> None:
@@ -93,6 +97,30 @@ class Injector:
         armed = [pair for pair in self._armed if pair[1].kind in injections.OF_MACHINES]
         self._cause_due(armed, "batch", step, None)
 
+    def spoil(self, gradient: Tensor, step: int) -> Tensor:
+        """Return a gradient with the faults that are due, if it is the first one of its step."""
+        if self._spoiled == (self._generation, step) or gradient.is_sparse or not gradient.numel():
+            return gradient
+        self._spoiled = self._generation, step
+        for injection in self._take_due(self._armed, "backward", step):
+            gradient = _with_wrong_value(gradient, injection.kind, self._generation)
+        return gradient
+
+    def _take_due(
+        self, armed: list[tuple[int, injections.Injection]], point: str, step: int
+    ) -> Iterator[injections.Injection]:
+        """Yield the faults that are due now, and record each of them first."""
+        for index, injection in armed:
+            is_due = injection.matches(
+                point, rank=self._rank, step=step, generation=self._generation
+            )
+            is_over = self._num_caused.get(index, 0) >= injection.times
+            if is_due and (not is_over or injection.kind in injections.OF_DEVICES):
+                self._num_caused[index] = self._num_caused.get(index, 0) + 1
+                if self._page is not None and not is_over:
+                    self._page.mark_fault(index)
+                yield injection
+
     def _cause_due(
         self,
         armed: list[tuple[int, injections.Injection]],
@@ -100,16 +128,7 @@ class Injector:
         step: int,
         protected: Protected | None,
     ) -> None:
-        for index, injection in armed:
-            if not injection.matches(
-                point, rank=self._rank, step=step, generation=self._generation
-            ):
-                continue
-            if self._num_caused.get(index, 0) >= injection.times:
-                continue
-            self._num_caused[index] = self._num_caused.get(index, 0) + 1
-            if self._page is not None:
-                self._page.mark_fault(index)
+        for injection in self._take_due(armed, point, step):
             if injection.kind == "slow":
                 self._slow.append(injection)
             elif injection.kind == "flip-bit":
@@ -168,6 +187,23 @@ def _flip_bit(protected: Protected) -> None:
             index = torch.unravel_index(tensor.abs().argmax(), tensor.shape)
             tensor.data[tuple(map(int, index))].view(1).view(torch.uint8)[-2] ^= 0x40
             return
+
+
+def _with_wrong_value(gradient: Tensor, kind: str, generation: int) -> Tensor:
+    """Return a copy whose largest element is NaN, or has a wrong bit high in its mantissa.
+
+    A faulty device seldom makes the same mistake twice. So the next generation gets another bit.
+    """
+    import torch
+
+    wrong = gradient.detach().clone(memory_format=torch.contiguous_format)
+    element = wrong.view(-1)[int(wrong.abs().argmax())].view(1)
+    if kind.startswith("nan"):
+        element.fill_(torch.nan)
+    else:
+        bit = -round(math.log2(torch.finfo(wrong.dtype).eps)) - 1 - generation % 4
+        element.view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+    return wrong
 
 
 def _lose_device() -> NoReturn:

@@ -47,6 +47,7 @@ class Monitors:
             steps.between_steps.append(self._verify_if_due)
         else:
             steps.between_steps += [self._checkpoint_on_disk, self._protected.memory.checkpoint]
+            steps.between_steps.append(self._copy_before_wrong_step)
             steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self._run_tasks]
@@ -116,6 +117,12 @@ class Monitors:
         if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
             self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
 
+    def _copy_before_wrong_step(self) -> None:
+        """Copy the last good step, if the next one was wrong before. Collective."""
+        if self._context.step == self._generation_context.resume_point.precautions.wrong_step:
+            self._protected.memory.checkpoint_now()
+            self._copy_before_last_step()
+
     def _write_again(self) -> None:
         """Replace the checkpoint of this step, because it lacks a section that runs only once. If
         it is still being written, the training does not wait, and a later step is written."""
@@ -141,6 +148,7 @@ class Monitors:
         """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
         sections, step = self._steps.sections, self._steps.step
         if any(sections.recurring.due(step)):
+            self._steps.check_finite()
             if self._verifier is not None:
                 self._compare_tensors(self._verifier)
             sections.do_due(step)
@@ -159,9 +167,10 @@ class Monitors:
     def verify(self) -> None:
         """Compare the state of all ranks. If they agree, make the checkpoints of this step.
 
-        All ranks also call this method before code that may save the model. It does nothing without
-        `--verify-every`, or if this step is already verified.
+        All ranks also call this method before code that may save the model. Without
+        `--verify-every`, it only checks that the state is finite.
         """
+        self._steps.check_finite()
         verifier, step = self._verifier, self._steps.step
         if verifier is None or verifier.last_due_step == step:
             return
@@ -176,14 +185,17 @@ class Monitors:
             self._protected.memory.checkpoint()
 
     def _compare_tensors(self, verifier: Verifier) -> None:
-        """Raise Interrupted if the states of the ranks differ."""
-        mismatch = verifier.compare(self._steps.step, self._protected.live.tensors())
-        self._steps.mismatch = mismatch and (verifier.script_error(mismatch) or mismatch)
+        """Raise Interrupted if the states of the ranks differ, although they are replicas."""
+        live = self._protected.live
+        if not live.placement.sharding_id:
+            mismatch = verifier.compare(self._steps.step, live.tensors())
+            self._steps.leave_with(mismatch and (verifier.script_error(mismatch) or mismatch))
         self._steps.check()
 
     def finish(self) -> None:
         """Tell the user if the final state is not verified."""
-        if self._verifier is not None and self._generation_context.rank == 0:
+        has_replicas = not self._protected.live.placement.sharding_id
+        if self._verifier is not None and has_replicas and self._generation_context.rank == 0:
             self._verifier.warn_if_unverified(self._context.step)
 
     def close(self) -> None:

@@ -71,6 +71,7 @@ from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.anomalies import Anomaly, FirstResult
 from resilient.protocol.model import Mismatch
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
@@ -82,6 +83,9 @@ epoch. In reinforcement learning, many optimizer steps can belong to one commit.
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
+
+OwnFinding = Anomaly | FirstResult | Mismatch | ConfigError
+"""A reason to leave the generation that a rank has found in its numbers."""
 
 
 class StepPhase(enum.Enum):
@@ -144,9 +148,13 @@ class Steps:
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
             before any backward pass.
-        mismatch: the ranks have found that their states differ. `check` raises an exception then.
+        finding: why this rank leaves the generation by itself; see `leave_with`.
+        check_finite: raises Interrupted if the state is poisoned; see anomalies.py.
         optimizers: the protected optimizers.
         rounds: is set if the script uses DiLoCo.
+        before_optimizer: functions that all ranks call at least once in each step, before any of
+            them changes its state. They get the optimizer, or None if none has stepped.
+        before_commit: functions that all ranks call when a step is made.
         after_commit: functions without collectives, which are called after each commit.
         between_steps: functions that all ranks call in this order between two steps.
         before_last_step: functions that all ranks call in this order before the last step of an
@@ -163,9 +171,12 @@ class Steps:
         self.is_protected = self.has_loaders = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
-        self.mismatch: Mismatch | ConfigError | None = None
+        self.finding: OwnFinding | None = None
+        self.check_finite: Callable[[], None] = lambda: None
         self.optimizers: Sequence[Optimizer] = ()
         self.rounds: Rounds | None = None
+        self.before_optimizer: list[Callable[[Optimizer | None], None]] = []
+        self.before_commit: list[Callable[[], None]] = []
         self.after_commit: list[Callable[[], None]] = []
         self.between_steps: list[Callable[[], None]] = []
         self.before_last_step: list[Callable[[], None]] = []
@@ -221,6 +232,11 @@ class Steps:
         return self.is_made or (self.rounds is not None and self.rounds.has_stepped)
 
     @property
+    def is_skipped(self) -> bool:
+        """Whether the job leaves out the batch of the step in progress; see keeping/skips.py."""
+        return self._context.step in self._protected.skipped and not self.sections.is_running
+
+    @property
     def is_after_batches(self) -> bool:
         """Whether the script runs the code after the batches of an epoch."""
         return self._after_batches is not None
@@ -246,11 +262,18 @@ class Steps:
                 generation=generation,
                 rank=self._generation_context.rank,
             )
-        if isinstance(self.mismatch, ConfigError):
-            raise self.mismatch
-        if self.mismatch is not None:
+        if isinstance(self.finding, ConfigError):
+            raise self.finding
+        if self.finding is not None:
             raise Interrupted(f"generation {generation} has ended")
         self._context.check(generation)
+
+    def leave_with(self, finding: OwnFinding | None) -> None:
+        """Leave the generation if there is a finding, now or from before. Each later `check` raises
+        the exception again, because the script or a generator may swallow it."""
+        self.finding = self.finding or finding
+        if self.finding is not None:
+            self.check()
 
     def check_in_evaluation(self) -> None:
         """Raise Interrupted like `check`, unless the job could then lose its state.
@@ -297,7 +320,12 @@ class Steps:
         if not self.gradients.are_watched and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
         points = self._context.injector.points
+        skipped = self._protected.skipped
         for optimizer in self.optimizers:
+            if skipped.steps:
+                self._hooks.append(optimizer.register_step_pre_hook(self._hide_gradients))
+                hook = optimizer.register_step_post_hook(lambda *_: skipped.return_gradients())
+                self._hooks.append(hook)
             if "optimizer" in points:
                 hook = optimizer.register_step_pre_hook(lambda *_: self.reached("optimizer"))
                 self._hooks.append(hook)
@@ -306,6 +334,10 @@ class Steps:
                 self._hooks.append(hook)
         self._context.client.call_at_abort(self._leave_step_early)
         self._report_restored()
+
+    def _hide_gradients(self, optimizer: Optimizer, *_: Any) -> None:
+        if self.is_skipped:
+            self._protected.skipped.hide_gradients(optimizer)
 
     def _leave_step_early(self) -> None:
         """End a step that cannot complete at its next module or gradient.
@@ -351,7 +383,8 @@ class Steps:
             hook.remove()
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
-        self.before_last_step = []
+        self.before_last_step, self.before_optimizer, self.before_commit = [], [], []
+        self.check_finite = lambda: None
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()
@@ -422,7 +455,7 @@ class Steps:
             result = below(scaler, optimizer, *args, **kwargs)
             if optimizer in self.optimizers:
                 self.gradients.flush(optimizer)
-                self.votes.before_optimizer()
+                self.vote_for_step(optimizer)
             return result
 
         patch(torch.amp.GradScaler, "step", around(step), until=self._patches)
@@ -437,7 +470,7 @@ class Steps:
             New arguments for `optimizer.step()`; None to keep them.
         """
         closure = kwargs.get("closure") or next(iter(args[1:]), None)
-        if closure is None or isinstance(optimizer, torch.optim.LBFGS):
+        if closure is None or (isinstance(optimizer, torch.optim.LBFGS) and not self.is_skipped):
             self._prepare_step(optimizer)
             return None
         with torch.enable_grad():
@@ -464,7 +497,14 @@ class Steps:
         if not self._has_prepared and not self.is_after_batches and self._pause_if_asked():
             self.check()
         self._has_prepared = True
+        self.vote_for_step(optimizer)
+
+    def vote_for_step(self, optimizer: Optimizer | None) -> None:
+        """Confirm the gradients of the step, unless this rank has done so; see votes.py."""
+        self.leave_with(None)
         self.votes.before_optimizer()
+        for call in self.before_optimizer:
+            call(optimizer)
 
     def _pause_if_asked(self) -> bool:
         """Abort the generation if the agent has asked for a pause. Return whether it has."""
@@ -561,12 +601,16 @@ class Steps:
         if self.rounds is not None:
             self.rounds.refuse_within("job.section()")
         self.end_step()
+        self.check_finite()  # the section may save the model
         # The code before and after the batches runs again after a fault, with its sections.
         with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
             yield
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
+        self.check_finite()  # or replicas that differ by their poison would become shards
+        if not self._context.step:
+            self._protected.poison.share()
         self._protected.replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
         self._protected.replicas.compare_ranks()
 
@@ -575,6 +619,11 @@ class Steps:
         self._notice_local_step()  # a gradient scaler may have skipped the step on this rank alone
         self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
+        self.vote_for_step(None)
+        if self.is_skipped:
+            self._protected.skipped.rewind_buffers()
+        for call in self.before_commit:
+            call()
         if self.rounds is not None:
             self.rounds.is_over = self.rounds.has_stepped = False
         self.pending.clear()
@@ -585,7 +634,6 @@ class Steps:
         is_held = self.phase is StepPhase.HELD
         if (step == 1 or self._protected.replicas.must_compare) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
-            self.votes.before_optimizer()
             self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()
         with self.votes.committing():

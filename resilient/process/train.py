@@ -51,6 +51,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.anomalies import FirstResult
 from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.layout import MeshLayout, choose
@@ -361,8 +362,6 @@ def _check_options(exact: bool, parallel: Parallel | None, init_process_group: b
             "exact=True does not support parallel=, because the results would depend on the "
             "size of the mesh: remove one of them"
         )
-    if startup.read_settings().verify_every:
-        raise ConfigError("--verify-every does not support parallel=: remove the option")
     if not init_process_group:
         raise ConfigError("parallel= does not support init_process_group=False: remove it")
 
@@ -514,6 +513,7 @@ def _state(
         memory_checkpoints=checkpoints,
         verify_every=settings.verify_every,
         arena=arena,
+        checks_finite=client is not None and settings.checks_finite,
     )
 
 
@@ -930,10 +930,10 @@ class _Worker:
         context.protected.rank_state.end_sending()
         context.injector.reached("stopping", context.step)
         report: wire.Message
-        if call is not None and isinstance(call.steps.mismatch, Mismatch):
-            info = ErrorInfo("", "", mismatch=call.steps.mismatch)
+        if call is not None and (info := self._finding_of(call, error, harm)):
+            copies, persisted = () if info.mismatch else state_copies, self._persisted_step()
             report = ev.WorkerFailed(
-                wire.SELF, start.generation, context.step, info, False, (), self._persisted_step()
+                wire.SELF, start.generation, context.step, info, False, copies, persisted
             )
         elif client.is_aborted(start.generation):
             report = ev.WorkerInterrupted(
@@ -963,6 +963,25 @@ class _Worker:
             )
         client.send(report)
         client.page.act(Activity.WAITING)
+
+    def _finding_of(self, call: TrainCall, error: BaseException, harm: Harm) -> ErrorInfo | None:
+        """Return what this rank has found in its numbers, if this is why the call has ended."""
+        steps, finding = call.steps, call.steps.finding
+        is_own = harm is Harm.NONE and not self._client.is_aborted(
+            call.generation_context.generation
+        )
+        if finding is None and is_own and steps.is_protected:
+            # Many scripts raise an error at a loss of NaN, which an earlier step has caused.
+            in_collective = failure.is_in_collective(error, steps.has_lost_connection)
+            finding = None if in_collective else self._context.protected.poison.in_committed()
+        match finding:
+            case None | ConfigError():
+                return None
+            case Mismatch():
+                return ErrorInfo("", "", mismatch=finding)
+            case FirstResult():
+                return ErrorInfo("", "", first_result=finding)
+        return ErrorInfo("", "", anomaly=finding)
 
     def _find_state_copies(self, start: wire.Start) -> tuple[StateCopy, ...]:
         """Return the copies of the state that this process has after a fault.
@@ -1119,7 +1138,7 @@ class _Worker:
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
             )
-            self._context.protected.disk.persist_last(order, request, client.has_order)
+            poison = self._context.protected.disk.persist_last(order, request, client.has_order)
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"
@@ -1128,6 +1147,6 @@ class _Worker:
                 client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.
-            step = order.step if 0 in order.shards else None
-            client.send(ev.Persisted(wire.SELF, step, "", order.attempt))
+            step = order.step if 0 in order.shards and not poison else None
+            client.send(ev.Persisted(wire.SELF, step, str(poison or ""), order.attempt, poison))
         client.page.act(Activity.WAITING)

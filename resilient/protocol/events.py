@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from resilient.protocol.anomalies import Poison, StepSpans, describe_steps
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     ErrorInfo,
@@ -177,6 +178,8 @@ class WorkerFailed(Message, frozen=True):
         """The kind of fault that this is."""
         if self.error.mismatch is not None:
             return FaultKind.CORRUPTED
+        if self.error.anomaly or self.error.first_result:
+            return FaultKind.ANOMALY
         if self.error.ends_process:
             return FaultKind.DEVICE
         return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED
@@ -370,12 +373,14 @@ class Persisted(Message, frozen=True):
             not written the first shard.
         note: why the write or the look has failed; "" if it has not.
         attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
+        poison: the write has failed because of this, so no further attempt with this copy helps.
     """
 
     worker: Worker
     step: int | None
     note: str = ""
     attempt: int = 0
+    poison: Poison | None = None
 
 
 class DrainRequested(Message, frozen=True):
@@ -629,6 +634,18 @@ class MoveRanks(Message, frozen=True):
     text: str
 
 
+class SkipSteps(Message, frozen=True):
+    """Report that the job leaves out the batches of these steps from its next plan on."""
+
+    steps: StepSpans
+    reason: str
+
+    @property
+    def text(self) -> str:
+        """A line for people."""
+        return f"the job skips {describe_steps(self.steps)}: {self.reason}"
+
+
 class JudgeNode(Message, frozen=True):
     """Report that a node is a suspect, is excluded, or may have ranks again.
 
@@ -771,6 +788,7 @@ Effect = (
     | ExcludeSlot
     | RunNodeTest
     | MoveRanks
+    | SkipSteps
     | JudgeNode
     | MachineChange
     | Persist

@@ -16,8 +16,12 @@ from msgspec import Meta
 
 from resilient.errors import ConfigError
 
-OF_MACHINES = ("bad-mount", "bad-device", "bad-link")
-"""These faults stay with the node on which they begin, and `bad-device` with its slot. The agent
+OF_GRADIENTS = ("nan-gradient", "wrong-gradient", "nan-device", "wrong-device")
+"""These faults put a NaN or a wrong bit into the first gradient of a step, before its average."""
+
+OF_DEVICES = ("bad-device", "nan-device", "wrong-device")
+OF_MACHINES = ("bad-mount", "bad-link", *OF_DEVICES)
+"""These faults stay with the node on which they begin, and OF_DEVICES with their slot. The agent
 remembers them (`resilient_run.workers.injected_faults`)."""
 
 KINDS = (
@@ -30,6 +34,8 @@ KINDS = (
     "segv",
     "slow",
     "flip-bit",
+    "nan-gradient",
+    "wrong-gradient",
     "hang-in-python",
     "hang-holding-the-GIL",
     *OF_MACHINES,
@@ -63,7 +69,7 @@ class Injection(msgspec.Struct, frozen=True):
         rank, step, generation: where the fault happens; None: anywhere. The step counts committed
             steps. From this step on, `slow` makes every step of the process slow. A fault of a
             machine begins in the slot that has the rank in this generation (None: in the first).
-        at: one of POINTS.
+        at: one of POINTS, or "backward" for the kinds OF_GRADIENTS.
         code: exit code for the kind `exit`.
         seconds: how long a hang or a fault of a machine lasts (None: for ever), or by how much each
             step takes longer.
@@ -123,6 +129,8 @@ def parse(spec: str) -> Injection:
         raise ConfigError(f"--inject {spec!r}: {kind} lasts, so it takes seconds=, not at or times")
     if kind == "flip-bit" and at not in ("batch", "optimizer", "after-step"):
         raise ConfigError(f"--inject {spec!r}: flip-bit needs at=batch, optimizer or after-step")
+    if kind in OF_GRADIENTS and values.setdefault("at", "backward") != "backward":
+        raise ConfigError(f"--inject {spec!r}: {kind} happens in the backward pass: remove at=")
     try:
         return msgspec.convert({"kind": kind, **values}, Injection, strict=False)
     except msgspec.ValidationError as error:

@@ -18,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.protocol.anomalies import Anomaly, FirstResult, Precautions, StepSpans
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.ranks import (
     MAX_RANKS,
@@ -99,6 +100,7 @@ class FaultKind(Enum):
     HUNG = "hung"  # no progress during the hang timeout
     SLOW = "slow"  # slower than the other ranks, so its process or its node is replaced
     CORRUPTED = "corrupted"  # the ranks have found that their states differ
+    ANOMALY = "anomaly"  # numbers are wrong; see anomalies.py
     NODE_LOST = "node lost"
 
 
@@ -168,6 +170,8 @@ class ErrorInfo(Struct, frozen=True):
         mismatch: the rank has left the train function because the states of the ranks differ.
         exit_code: the train function has called `sys.exit` with this number; otherwise 0.
         checkpoint: the error came from this checkpoint, and not from the script.
+        anomaly: the rank has left the train function because it has found wrong numbers.
+        first_result: it has left in order to compute its step again.
     """
 
     type_name: str
@@ -180,6 +184,8 @@ class ErrorInfo(Struct, frozen=True):
     mismatch: Mismatch | None = None
     exit_code: int = 0
     checkpoint: BadCheckpoint | None = None
+    anomaly: Anomaly | None = None
+    first_result: FirstResult | None = None
 
     @property
     def ends_process(self) -> bool:
@@ -220,6 +226,10 @@ class Fault(Struct, frozen=True):
     place: str = ""
     in_section: bool = False
     skips_code: bool = False
+
+    @property
+    def anomaly(self) -> Anomaly | None:
+        return None if self.error is None else self.error.anomaly
 
 
 Symptom: TypeAlias = tuple[int, str, str]
@@ -426,6 +436,7 @@ class ResumePoint(Struct, frozen=True):
             first step. The job has then passed the step of a fault. 0: nobody waits for that.
         first_generation: the copies that older generations have made of this version are of a
             branch that the job has given up.
+        precautions: for the steps after this one.
     """
 
     kind: ResumeKind
@@ -440,6 +451,7 @@ class ResumePoint(Struct, frozen=True):
     damaged_steps: tuple[int, ...] = ()
     report_step: int = 0
     first_generation: int = -1
+    precautions: Precautions = Precautions()
 
     def __post_init__(self) -> None:
         check_spans(self.sources)
@@ -762,6 +774,9 @@ class Config(Struct, frozen=True):
         lease_s: the time that the lease of a node lasts without a renewal.
         node_test_timeout_s: the time in which a node must end its part of a node test. 0: the job
             tests no nodes.
+        skips_nan: the job skips a step that poisons the state each time. Otherwise it ends.
+        max_skips: how often this start of the job may decide to skip steps.
+        skipped_steps: the steps that the user has chosen to skip.
     """
 
     min_world_size: int | None = 1
@@ -787,6 +802,9 @@ class Config(Struct, frozen=True):
     orphan_timeout_s: float = 300.0
     lease_s: float = 10.0
     node_test_timeout_s: float = 0.0
+    skips_nan: bool = False
+    max_skips: int = 10
+    skipped_steps: StepSpans = ()
 
     @property
     def start_s(self) -> float:

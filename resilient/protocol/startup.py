@@ -56,6 +56,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         metrics_directory: the directory for the values of `job.log`.
         arenas_path: the file of the `NodeArenas`. "": the ranks do not use it.
         keeper_path: see `NodeArenas`.
+        checks_finite: a state with NaN or new infinities counts as poisoned.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -65,6 +66,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     verify_every: int = 0
     arenas_path: str = ""
     keeper_path: str = ""
+    checks_finite: bool = False
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -19,18 +19,19 @@ from torch import Tensor, nn
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumePoint, StateCopy
 from resilient.protocol.page import Page
-from resilient.state.committed import KnownWrites
 from resilient.state.keeping.changes import ScriptChanges
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.poison import PoisonCheck
 from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.replicas import Replicas
 from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.resumption import Resumption
 from resilient.state.keeping.sealing import Sealing
 from resilient.state.keeping.sections import SectionCommit
+from resilient.state.keeping.skips import SkippedSteps
 from resilient.state.keeping.sources import Sources
 from resilient.state.manifest import Mesh, Placement
 from resilient.state.objects.registry import ProtectedObjects
@@ -58,6 +59,7 @@ class Protected:
         memory_checkpoints: the memory checkpoints of this process, or None if there are none.
         verify_every: the option with which this process was started. Nodes may differ.
         arena: see `RankContext`.
+        checks_finite: see `PoisonCheck.is_on`.
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
             small state there, for the rank that writes a checkpoint. It may be set later.
     """
@@ -72,25 +74,33 @@ class Protected:
         memory_checkpoints: MemoryCheckpoints | None = None,
         verify_every: int = 0,
         arena: Arena | None = None,
+        checks_finite: bool = False,
     ) -> None:
         note = note or (lambda line: None)
         context = RankContext(page, note, memory_checkpoints, checkpoint_directory, verify_every)
         self.context, context.arena = context, arena
         self.rank_state = RankState(page, note, has_derived_random=derived_random)
         self.live = live = LiveState(context, self.rank_state)
+        self.poison = PoisonCheck(context, live, is_on=checks_finite)
+        self.skipped = SkippedSteps(live)
         self.changes = ScriptChanges(live)
         self.replay = Replay(context, live, self.changes)
         self.result = KeptResult(context, live, self.replay)
-        self.memory = MemorySaver(context, live)
+        self.memory = MemorySaver(context, live, self.poison)
         self._sealing = Sealing(context, live, self.result)
         self.sections = SectionCommit(
             context, live, self.replay, self.result, self.memory, self._sealing
         )
         self.sources = Sources(context, live, self.sections)
-        self.disk = DiskSaver(context, live, self.memory, self.sources)
+        self.disk = DiskSaver(context, live, self.memory, self.sources, self.poison)
         self.replicas = Replicas(context, live, self.memory, self.disk)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
         self._hooks: list[Any] = []
+
+    @property
+    def own_objects(self) -> dict[str, Any]:
+        """The objects that each state has besides those of the script, by name."""
+        return {its.NAME: its for its in (self.live.known_writes, self.poison, self.skipped)}
 
     def protect(
         self,
@@ -129,8 +139,8 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        own = {KnownWrites.NAME: self.live.known_writes}
-        registry = ProtectedObjects({**objects, **own}, sharded=mesh is not None)
+        self.skipped.add(resume_point.precautions.skipped)
+        registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         self.memory.stop()
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
@@ -159,6 +169,7 @@ class Protected:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
         resumption.settle(resume_point)
+        self.poison.begin()
         self._sealing.seal()
         self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
         self.replicas.compare_owners()
@@ -227,3 +238,4 @@ class Protected:
         self._hooks = []
         for part in self.replay, self.replicas, self.live, self.context, self.result, self.changes:
             part.release()
+        self.skipped.release()

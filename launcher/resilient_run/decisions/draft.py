@@ -228,6 +228,24 @@ class DecisionDraft:
         named = (state_copy.of(generation) for state_copy in state_copies)
         return tuple(filter(self.state.is_continued, named))
 
+    def keep_only_checkpoints(self) -> None:
+        """Give up all other copies of the state, also those that are reported later."""
+        state = self.state
+        assert state.plan is not None
+        self.set(distrusted_generation=state.plan.generation)
+        held = (
+            (ranks, self.usable(its, state.plan.generation))
+            for ranks, its in state.roster.state_copies
+        )
+        self.set(roster=replace(state.roster, state_copies=tuple(its for its in held if its[1])))
+        self.drop_unusable()
+
+    def drop_unusable(self) -> None:
+        """Drop the copies of workers without a rank that the job has given up."""
+        held = [(w, known) for w, known in self.state.unranked.items() if known.state_copies]
+        for worker, known in held:
+            self.change(worker, state_copies=self.usable(known.state_copies, known.generation))
+
     def know(self, committed_step: int = 0, persisted_step: int | None = None) -> None:
         """Note the newest committed step and the newest step on disk, if these are newer than what
         is known."""

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from resilient.protocol.anomalies import Precautions
 from resilient.protocol.events import Effect
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -220,6 +221,10 @@ class Durable(Struct, frozen=True, kw_only=True):
             of older generations were given up. Entries that rule out nothing more are removed. So
             the first entry has the step from which this start has begun.
         mismatch: why the state of all ranks was discarded. The next committed step resets it.
+        distrusted_generation: the newest generation with an anomaly, or -1. Of the copies that it
+            and the older ones have made, only the checkpoints count.
+        precautions: for the next generation; see job/anomalies.py.
+        num_skips: how often the job has decided to skip steps.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
@@ -264,6 +269,9 @@ class Durable(Struct, frozen=True, kw_only=True):
     in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
     resumed_from: tuple[tuple[int, Version], ...] = ()
     mismatch: Mismatch | None = None
+    distrusted_generation: int = -1
+    precautions: Precautions = Precautions()
+    num_skips: int = 0
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
@@ -476,6 +484,11 @@ class JobState(Durable, frozen=True):
         return bool(self.resumed_from) and self.committed_step > self.resumed_from[0][1].step
 
     @property
+    def has_anomaly(self) -> bool:
+        """Whether the generation of the plan has had an anomaly."""
+        return self.is_current(self.distrusted_generation)
+
+    @property
     def doubts_disk(self) -> bool:
         """Whether the disk may have a checkpoint whose report has not counted."""
         return self.doubted_step > (self.persisted_step or 0)
@@ -548,8 +561,11 @@ class JobState(Durable, frozen=True):
         """Return whether the job has continued from the state in this copy.
 
         A later generation may have resumed from an older version. Then the copy is of a branch that
-        the job has given up, and mixing both would corrupt the parameters.
+        the job has given up, and mixing both would corrupt the parameters. The job also gives up
+        each copy that may have an anomaly.
         """
+        if not state_copy.distance and 0 <= state_copy.generation <= self.distrusted_generation:
+            return False
         return state_copy.generation >= self.first_generation_of(state_copy.version)
 
     def first_generation_of(self, version: Version) -> int:

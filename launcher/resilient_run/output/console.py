@@ -146,6 +146,7 @@ class Console:
         only if it turns out to be the root cause.
         """
         after, kinds = decision.state, {fault.kind for fault in decision.faults}
+        step = next((fault.step for fault in decision.faults if fault.anomaly), step)
         if after.phase is Phase.STOPPING and before.phase is not Phase.STOPPING:
             self._error = None
             if not after.managed or kinds.isdisjoint(_TOLD_SEPARATELY):
@@ -256,7 +257,7 @@ class Console:
         if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
             what = "{} ends" if effect.after_s else "killing {}"
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
-        elif isinstance(effect, (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks)):
+        elif isinstance(effect, (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.SkipSteps)):
             self.say(effect.text)
         elif isinstance(effect, ev.RunNodeTest) and not (effect.busy or self._told_network):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")

@@ -39,6 +39,9 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         "recoveries": [_recovery_to_json(stop, summary.began_s) for stop in summary.recoveries],
         "copies": {"disk": summary.persisted_step, "bucket": summary.bucket_step},
         "health": list(summary.health),
+        "skips": [
+            {"steps": [*map(list, its.steps)], "reason": its.reason} for its in summary.skips
+        ],
         "scale_ups": [_standstill_to_json(stop, summary.began_s) for stop in summary.scale_ups],
     }
 

@@ -33,6 +33,7 @@ import itertools
 from dataclasses import astuple, dataclass, field, replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import joined_steps
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
@@ -78,6 +79,7 @@ class Standstill:
         old_world_size, world_size: number of ranks before and after. None: no generation followed.
         began_s: the time at which the generation ended, or at which its fault began if it is known.
         ended_s: the time of the next committed step. None: there was none.
+        is_repetition: `--verify-every` has ended the generation, to compute a step again.
     """
 
     generation: int
@@ -87,6 +89,7 @@ class Standstill:
     began_s: float
     ended_s: float | None
     phases: Phases
+    is_repetition: bool = field(default=False, kw_only=True)
 
     @property
     def total_s(self) -> float | None:
@@ -156,6 +159,7 @@ class Summary:
         root_cause, collateral: the faults that have ended the job, if it has failed.
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
+        skips: the steps whose batches this start of the job leaves out, with the reasons.
         num_steps: newest committed step in the journal. A running job is usually further. For an
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
         resumed_step: the step with which training_s begins, such as that of a checkpoint.
@@ -187,6 +191,7 @@ class Summary:
     persisted_step: int | None = None
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
+    skips: tuple[ev.SkipSteps, ...] = ()
     startup_s: float | None = None
     training_s: float | None = None
     lost_s: float = 0.0
@@ -248,6 +253,7 @@ class _Open:
     next_generation: int | None = None
     resume_step: int | None = None
     world_size: int | None = None
+    is_repetition: bool = False
 
     @property
     def has_faults(self) -> bool:
@@ -284,6 +290,7 @@ class Summarizer:
         self.doubted_step = 0  # see `Durable`
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
+        self.skips: list[ev.SkipSteps] = []
         self.outcome: Outcome | None = None
         self.reason = ""
         self.finish_cause: Fault | None = None
@@ -301,6 +308,9 @@ class Summarizer:
         has_left = was_running and self.phase != Phase.RUNNING.value
         if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
             self._begin(now_s).step = event.step  # a pause needs no abort if all ranks have left
+        if isinstance(event, ev.WorkerFailed) and event.error.first_result and self.open is None:
+            repetition = self._begin(now_s)
+            repetition.step, repetition.is_repetition = event.step, True
         self._note(event, record)
         self._count_steps(event, now_s)
         for effect in record.effects:
@@ -416,6 +426,8 @@ class Summarizer:
             case ev.JudgeNode() if effect.standing is not NodeStanding.SUSPECT:
                 self.health.pop(effect.text, None)  # the newest verdict comes last
                 self.health[effect.text] = None
+            case ev.SkipSteps():
+                self.skips.append(effect)
             case ev.Close() | ev.Stop():
                 self._end(record.now_s)
             case ev.Finish():
@@ -425,6 +437,13 @@ class Summarizer:
 
     def _enter(self, plan: Plan, now_s: float) -> None:
         self._note_generation(plan, now_s)
+        known, skipped = (
+            joined_steps(*(its.steps for its in self.skips)),
+            plan.resume_point.precautions.skipped,
+        )
+        if new := tuple(its for its in skipped if joined_steps(known, [its]) != known):
+            reason = "an earlier leader has decided this" if plan.generation else "see its options"
+            self.skips.append(ev.SkipSteps(new, reason))
         if plan.mesh and is_chosen(plan):
             self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
         self.first_step, self.step = None, plan.resume_point.step
@@ -504,7 +523,8 @@ class Summarizer:
             self.recoveries.append(_recovery(self.open, ended_s, restart))
             began_s = self.recoveries[-1].began_s
         elif self.open.world_size is not None:  # else the job was over
-            self.scale_ups.append(_standstill(self.open, None, ended_s))
+            standstill = _standstill(self.open, None, ended_s)
+            self.scale_ups.append(replace(standstill, is_repetition=self.open.is_repetition))
         self._use(self.open.generation, self.open.first_step, began_s, self.open.step)
         self.open = None
 
@@ -559,6 +579,7 @@ class Summarizer:
             persisted_step=reader.persisted_step,
             bucket_step=reader.bucket_step,
             health=tuple(reader.health),
+            skips=tuple(reader.skips),
             startup_s=startup_s,
             training_s=training_s,
             lost_s=lost_s,

@@ -11,6 +11,7 @@ import os
 import signal
 from collections.abc import Sequence
 
+from resilient.protocol.anomalies import Anomaly, WrongStep
 from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
 from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import printable
@@ -87,9 +88,15 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
         lines.append(f"  other failures at the end: {_folded(summary.collateral)}")
     for number, recovery in enumerate(summary.recoveries, start=1):
         lines += _recovery_lines(number, recovery)
-    for number, scale_up in enumerate(summary.scale_ups, start=1):
+    changes = [its for its in summary.scale_ups if not its.is_repetition]
+    for number, scale_up in enumerate(changes, start=1):
         lines += _scale_up_lines(number, scale_up)
+    if times_s := [its.total_s or 0.0 for its in summary.scale_ups if its.is_repetition]:
+        lines.append(
+            f"steps computed twice to verify them: {len(times_s)}, in {duration(sum(times_s))}"
+        )
     lines += _mesh_lines(summary.meshes)
+    lines += [skip.text for skip in summary.skips]
     lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
     lines += _tail(summary, checkpoint_dir)
     if has_failed:
@@ -121,13 +128,30 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
         FaultKind.RAISED,
         FaultKind.DEVICE,
         FaultKind.HUNG,
+        FaultKind.ANOMALY,
     ):
         remedy = "start the job on enough nodes, without those that it has excluded"
     return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
 
 
+def _remedy_for(anomaly: Anomaly) -> str:
+    if not isinstance(anomaly, WrongStep) or anomaly.was_skipped:
+        return "correct the code that writes this value. If it is intended, add --on-nan ignore"
+    if anomaly.is_finite:
+        return (
+            "test the devices with `dcgmi diag -r 3`, and check that the script calls "
+            "torch.use_deterministic_algorithms(True)"
+        )
+    return (
+        f"correct the data or the model, or leave this batch out with --skip-steps {anomaly.step}. "
+        "With --on-nan skip, the job leaves out up to --max-skips such batches by itself"
+    )
+
+
 def _remedy(cause: Fault) -> str:
     """Return what the user should do before the job is started again."""
+    if cause.anomaly is not None:
+        return _remedy_for(cause.anomaly)
     if cause.kind is FaultKind.CORRUPTED:
         return (
             "test the devices with `dcgmi diag -r 3`, and check that they are of one "
@@ -159,6 +183,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
 
     with_message: name the message of an exception, and not the line that raised it.
     """
+    if fault.anomaly is not None:
+        return str(fault.anomaly)
     if fault.error is not None and fault.error.mismatch is not None:
         return str(fault.error.mismatch)
     if fault.error is not None and fault.error.checkpoint is not None:
@@ -198,6 +224,8 @@ def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
     if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
         return "it is not known which rank was wrong"
+    if fault.anomaly and not (isinstance(fault.anomaly, WrongStep) and fault.anomaly.ranks):
+        return "it is not known on which rank this began"
     place = f"on node {fault.worker.node}"
     if fault.error is not None:
         return f"{place}, at {fault.error.frame}" if fault.error.frame else place

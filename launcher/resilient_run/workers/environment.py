@@ -136,6 +136,7 @@ def of_settings(
         verify_every=options.verify_every,
         arenas_path=f"/proc/{os.getpid()}/fd/{arenas.fd}" if options.arena != "no" else "",
         keeper_path=arenas.keeper_path,
+        checks_finite=options.on_nan != "ignore",
     )
     return startup.as_variable(settings)
 

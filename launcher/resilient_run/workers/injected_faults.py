@@ -76,7 +76,7 @@ class InjectedFaults:
     def _of_machine(self, index: int, local_rank: int, now_s: float) -> str:
         """Return the text of a fault of the machine for a slot, or ""."""
         fault, has_begun = self._faults[index], index in self._began_s
-        is_everywhere = has_begun and fault.kind != "bad-device"
+        is_everywhere = has_begun and fault.kind not in injections.OF_DEVICES
         left_s = self._left_s(index, now_s)
         if left_s <= 0 or not (is_everywhere or local_rank in self._local_ranks.get(index, ())):
             return ""

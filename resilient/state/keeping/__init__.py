@@ -4,6 +4,8 @@ Each of them uses only those above it. Their methods are called from the trainin
 
     context.py      knows the rank, its peers and its options
     live.py         keeps the last committed step, and knows whether it is intact
+    poison.py       keeps a state that is not finite out of all checkpoints
+    skips.py        leaves out the batches of some steps
     changes.py      keeps what a script has changed since the start that wrote its checkpoint
     replay.py       undoes the effects of code that runs again after a fault
     result.py       sets the result of a training aside

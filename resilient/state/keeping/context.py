@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from resilient.errors import CheckpointMissing, ConfigError
+from resilient.errors import CheckpointMissing
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.gather import gather_words
@@ -89,16 +89,7 @@ class RankContext:
         self.verify_every = max(its.verify_every for its in options)
 
     def divide(self, placement: Placement, shards: Sequence[int]) -> None:
-        """Note the shard of each rank.
-
-        Raises:
-            ConfigError: the job must verify its replicas, but has shards.
-        """
-        if self.verify_every and placement.sharding_id:
-            raise ConfigError(
-                "--verify-every does not support FSDP2, or other state that differs between the "
-                "ranks: remove the option"
-            )
+        """Note the shard of each rank."""
         self.places = [(its.node, shard) for its, shard in zip(self.options, shards, strict=True)]
         self.has_replicas = shards.count(placement.shard) > 1
 

@@ -11,11 +11,13 @@ from typing import NamedTuple
 
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.protocol.activity import Activity
+from resilient.protocol.anomalies import Poison
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.poison import PoisonCheck
 from resilient.state.keeping.sources import Sources
 from resilient.state.parts import Part
 from resilient.state.places import checkpoint_writer
@@ -50,11 +52,13 @@ class DiskSaver:
         live: LiveState,
         memory: MemorySaver,
         sources: Sources,
+        poison: PoisonCheck,
     ) -> None:
         self._context = context
         self._live = live
         self._memory = memory
         self._sources = sources
+        self._poison = poison
         self._writes = False  # this rank writes its shard of each checkpoint
         self._publishes = False  # this rank publishes the complete checkpoints
 
@@ -134,7 +138,7 @@ class DiskSaver:
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False
-    ) -> None:
+    ) -> Poison | None:
         """Write the last checkpoint of the job, or some of its shards, and return when they are on
         disk.
 
@@ -145,6 +149,9 @@ class DiskSaver:
             request: this method sets its world size and its shard.
             is_stale: returns True if the missing shards will not come any more.
 
+        Returns:
+            The poison because of which a shard was not written, or None.
+
         Raises:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
@@ -153,11 +160,14 @@ class DiskSaver:
         self._context.checkpoint_directory = request.directory
         self._context.wait_for_writer()
         if is_superseded(request.directory, *order.copies[0].version):
-            return
+            return None
         for number, (its, part) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
+            if poison := self._poison.of_copy(part).poison():
+                return poison
             checkpoint_writer.write(its, part, self._published, is_stale, is_last=True)
+        return None
 
     def _last_shards(
         self, order: Persist, request: DiskRequest
@@ -180,7 +190,12 @@ class DiskSaver:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
             part = self._live.part_to_store(step)
-            problem = checkpoint_writer.try_write(request, part, self._published, self._is_aborted)
+            if poison := self._poison.of_copy(part).poison():
+                problem = f"checkpoint of step {step} was not written: {poison}"
+            else:
+                problem = checkpoint_writer.try_write(
+                    request, part, self._published, self._is_aborted
+                )
         if problem:
             self._context.note(problem)
 

@@ -15,6 +15,7 @@ from resilient.state.committed import CommittedState
 from resilient.state.gather import gather
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
+from resilient.state.keeping.poison import PoisonCheck
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.places.part_files import estimate_bytes
@@ -25,9 +26,10 @@ _POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 class MemorySaver:
     """Writes committed steps to the memory of the node."""
 
-    def __init__(self, context: RankContext, live: LiveState) -> None:
+    def __init__(self, context: RankContext, live: LiveState, poison: PoisonCheck) -> None:
         self._context = context
         self._live = live
+        self._poison = poison
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
 
     @property
@@ -51,12 +53,12 @@ class MemorySaver:
             return
         options, rank, places = context.options, context.rank, context.places
         every = _common_interval([its.checkpoint_every for its in options])
+        copy_every = _common_interval([its.copy_every for its in options])
+        racks = [its.rack for its in options]
         if context.verify_every and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
-            checkpoints.enter(step - 1, 1, rank, places, generation)
+            checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
         else:
-            copy_every = _common_interval([its.copy_every for its in options])
-            racks = [its.rack for its in options]
             checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
         self._pinned_step = -1
         if predecessor is not None and context.page is not None:
@@ -102,6 +104,16 @@ class MemorySaver:
             if checkpoints.is_on and self._pinned_step != committed.step:
                 self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
 
+    def checkpoint_now(self) -> None:
+        """Write the committed step to the memory of the node, even if the training must wait for
+        the memory or for the copy before. Collective."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        while checkpoints and committed and self.is_on and self._pinned_step != committed.step:
+            if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
+                self._context.progress()
+                time.sleep(_POLL_S)
+        self._context.wait_for_copies()
+
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
     ) -> bool:
@@ -144,7 +156,8 @@ class MemorySaver:
         # copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
         label = live.label_of(live.snapshot(step), "memory")
-        has_begun = checkpoints.begin(label, live.part_to_store(step), request, is_kept=is_kept)
+        gate = self._poison.of_copy(part := live.part_to_store(step))
+        has_begun = checkpoints.begin(label, part, request, is_kept=is_kept, gate=gate)
         self._wait_if_written_early(step)
         return has_begun
 

@@ -135,7 +135,7 @@ class Replicas:
             has_ddp: the script has a DDP module.
 
         Raises:
-            ConfigError: the script has forgotten DDP, or the job verifies its replicas.
+            ConfigError: the script has forgotten DDP.
         """
         live = self._live
         registry, committed, group = live.registry, live.committed, self._context.peers()

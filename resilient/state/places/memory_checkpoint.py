@@ -27,7 +27,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import starmap
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from msgspec.structs import astuple, replace
@@ -35,6 +35,7 @@ from torch import Tensor
 
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.host_memory import free_memory_bytes
+from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
 from resilient.protocol.node_memory import (
     MAX_SHARDS,
@@ -85,6 +86,16 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     """Return the content of a slot without copying it. It is valid until the slot is written."""
     part, attachment = read_image(memoryview(memory.read(slot, num_bytes)))
     return SlotContent(part, *decode(attachment, tuple[DiskRequest | None, int]))
+
+
+class CopyGate(Protocol):
+    """A scan of the tensors of a copy; see keeping/poison.py."""
+
+    def read_host(self) -> None:
+        """Read the tensors on the CPU, which may change afterwards."""
+
+    def poison(self) -> Poison | None:
+        """Return why the copy must not become a checkpoint, or None."""
 
 
 class Readiness(NamedTuple):
@@ -572,6 +583,7 @@ class MemoryCheckpoints:
         request: DiskRequest | None = None,
         *,
         is_kept: bool = True,
+        gate: CopyGate | None = None,
     ) -> bool:
         """Start to copy a state into the memory of the node.
 
@@ -580,6 +592,7 @@ class MemoryCheckpoints:
             part: the state. Its tensors must not change before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
             is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
+            gate: must find nothing before the copy counts as complete.
 
         Returns:
             False if there is no memory for the state.
@@ -629,7 +642,7 @@ class MemoryCheckpoints:
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        self._copies[slots] = _Copy(mapped.pairs(pieces), done)
+        self._copies[slots] = _Copy(mapped.pairs(pieces), done, gate)
         if self.must_wait:
             self.wait_for_copies()
         return True
@@ -757,9 +770,15 @@ class _Copy:
     Args:
         pairs: (copy, source) for each tensor.
         done: is called at the end, with the reason why the copy has failed, or with "".
+        gate: see `MemoryCheckpoints.begin`.
     """
 
-    def __init__(self, pairs: Sequence[tuple[Tensor, Tensor]], done: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        pairs: Sequence[tuple[Tensor, Tensor]],
+        done: Callable[[str], None],
+        gate: CopyGate | None,
+    ) -> None:
         self.waited_s = 0.0
         self.is_torn = False
         self._done = done
@@ -772,22 +791,25 @@ class _Copy:
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()
         self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])
-        self._thread = start_thread("resilient-memory-checkpoint", self._run)
+        self._thread = start_thread("resilient-memory-checkpoint", self._run, gate)
 
-    def _run(self) -> None:
+    def _run(self, gate: CopyGate | None) -> None:
         try:
             with torch.no_grad():
                 for copy, source in self._on_cpu:
                     if self._is_stopped:
                         raise CheckpointError("the generation has ended during the copy")
                     copy.copy_(source)
+            if gate is not None:
+                gate.read_host()
             self._look_for_changes()
             self._is_read.set()
             self._to_host.wait()
             self._look_for_changes()
             if self.is_torn:
                 raise CheckpointError("the script has changed parameters between two steps")
-            self._done("")
+            poison = None if gate is None else gate.poison()
+            self._done(str(poison or ""))
         except Exception as error:
             self._done(str(error) or type(error).__name__)
         finally:

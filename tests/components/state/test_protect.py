@@ -31,7 +31,6 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
-from resilient.state.committed import KnownWrites
 from resilient.state.objects.nested import with_nested
 from resilient.state.objects.plain import State
 from resilient.state.objects.registry import ProtectedObjects
@@ -1226,7 +1225,7 @@ def test_the_state_of_an_optimizer_keeps_its_strides():
         protected.commit(step)
     snapshot = protected.live.snapshot(2)
     new = build()
-    registry = ProtectedObjects({**new, KnownWrites.NAME: KnownWrites()})
+    registry = ProtectedObjects({**new, **Protected().own_objects})
     flat = {key: t.contiguous().clone() for key, t in snapshot.states.items()}
     snapshot.states = flat
     registry.restore(snapshot)

@@ -297,7 +297,7 @@ class _Turn:
                     drain = self.state.job.drain
                     signum = None if drain is None else drain.signum
                     self.write(ch.Closed(reason, outcome, cause, signum))
-                case ev.ExcludeSlot() | ev.JudgeNode() | ev.MoveRanks():
+                case ev.ExcludeSlot() | ev.JudgeNode() | ev.MoveRanks() | ev.SkipSteps():
                     pass  # it is only for the journal and the console
                 case ev.ListMachine() | ev.ClearMachine() | ev.CountFault():
                     pass  # the agent of the leader writes it to the machine file

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.protocol.anomalies import Anomaly, Poison, WrongStep
 from resilient.protocol.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
@@ -29,6 +30,7 @@ from resilient.protocol.model import (
     Slot,
     Symptom,
 )
+from resilient.protocol.ranks import from_spans, full, iterate
 from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import describe_status
 from resilient_run.decisions.faults import hangs
@@ -55,13 +57,13 @@ def root_cause(faults: Sequence[Fault]) -> Fault | None:
     A dead process, or a process that has lost its device, comes first. Its peers see broken
     connections, and often report them before anything else is known. Then comes a hang; a rank that
     had to be killed comes before one that left its generation. Then come a slow rank, the earliest
-    exception of the user's own code, and last the earliest collective that failed. A corrupted
-    state precedes all of these, because it decides from which step the job continues.
+    exception of the user's own code, and last the earliest collective that failed. Wrong
+    numbers precede all of these, because they decide from which step the job continues.
     """
 
     def order(indexed: tuple[int, Fault]) -> tuple[int, int]:
         index, fault = indexed
-        if fault.kind is FaultKind.CORRUPTED:
+        if fault.kind in (FaultKind.CORRUPTED, FaultKind.ANOMALY):
             return -1, index
         if fault.kind in _DEATHS:
             return 0, index
@@ -209,6 +211,9 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
         what = f"the same error came again at step {cause.step}"
         yield key, cause, what, ", so the cause is in the script"
+    if cause.anomaly is not None:
+        kind, what, blame = _symptom_of(cause.anomaly)
+        yield (cause.step, kind, ""), cause, what, blame
     has_mesh = state.plan is not None and state.plan.mesh is not None
     if cause.hang and (origin := hangs.origin(state.recovery.stacks, has_mesh=has_mesh)):
         what = f"the job hung twice at the same place in step {cause.step}"
@@ -221,6 +226,22 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     for key, crash in sorted(crashes.items()):
         what = f"the same crash came again at step {crash.step}"
         yield key, crash, what, ", so the cause is in the script, or in a library that it calls"
+
+
+def _symptom_of(anomaly: Anomaly) -> tuple[str, str, str]:
+    """Return the kind of an anomaly, and the two parts of its reason; see `_symptoms`."""
+    if isinstance(anomaly, Poison):  # the second time, the ranks have watched the steps before it
+        what = f"the state after {anomaly.step} steps was not finite again"
+        return "poison", what, ", so the cause is in code between the steps"
+    if anomaly.is_finite:
+        what = f"two runs of step {anomaly.step} gave different gradients again"
+        return (
+            "other bits",
+            what,
+            ", so a device computes wrongly, or a kernel is not deterministic",
+        )
+    what = f"the state was not finite again after step {anomaly.step}"
+    return "not finite", what, ", so the cause is in its batch or in the model"
 
 
 def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
@@ -294,13 +315,19 @@ def next_due_step(state: JobState, fault: Fault) -> int:
 
 def _details(fault: Fault) -> str:
     """Return what a person needs to recognize a symptom."""
+    if fault.anomaly is not None:
+        return str(fault.anomaly)
     if fault.kind in _RAISED and fault.error is not None:
         return f"{fault.error.type_name.removeprefix('builtins.')} at {fault.error.frame}"
     return fault.hang or f"rank {fault.rank} {describe_status(fault.status or 0)}"
 
 
 def _ranks_with(state: JobState, fault: Fault) -> frozenset[int]:
-    """Return the ranks with which a hang has begun, or that have a fault of this kind."""
+    """Return the ranks on which a hang or an anomaly began, or that have a fault of this kind."""
+    if fault.anomaly is not None:
+        assert state.plan is not None
+        began = fault.anomaly.ranks if isinstance(fault.anomaly, WrongStep) else ()
+        return frozenset(iterate(from_spans(began) & full(state.plan.world_size)))
     if fault.kind is FaultKind.HUNG:
         return frozenset(hangs.began(state.recovery.stacks))
     alike = (its for its in state.recovery.faults if its.kind is fault.kind)
@@ -310,7 +337,8 @@ def _ranks_with(state: JobState, fault: Fault) -> frozenset[int]:
 def nodes_of_cause(state: JobState) -> frozenset[str]:
     """Return the nodes that may be to blame for the root cause. Lost nodes have their own count."""
     cause = state.root_cause
-    if cause is None or cause.kind not in (*_RAISED, FaultKind.DIED, FaultKind.HUNG):
+    kinds = *_RAISED, FaultKind.DIED, FaultKind.HUNG, FaultKind.ANOMALY
+    if cause is None or cause.kind not in kinds:
         return frozenset()
     if cause.error is not None and (cause.error.reentered or cause.error.checkpoint):
         return frozenset()
@@ -343,6 +371,11 @@ def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
     if state.generation.stepped and _is_catching_up(state):
         return before
     assert state.plan is not None
+    is_repeating = (
+        state.precautions.first_result != state.plan.resume_point.precautions.first_result
+    )
+    if state.has_anomaly or is_repeating:
+        return before  # each step can be wrong only twice before the job draws a conclusion
     if state.leaving_nodes & state.plan.nodes:
         return before  # the generation has ended on request
     return before + (not needs_new_process)

@@ -70,6 +70,8 @@ The decisions keep the following promises, and the simulator checks their conseq
     holds is on disk.
 12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one.
 13. A node is excluded only after a comparison with other nodes (machines.py).
+14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
+    skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
 """
 
 from __future__ import annotations
@@ -101,6 +103,7 @@ from resilient_run.decisions.draft import DecisionDraft, describe_status, withou
 from resilient_run.decisions.faults import stalls
 from resilient_run.decisions.faults.policy import explain, root_cause
 from resilient_run.decisions.job import (
+    anomalies,
     inspection,
     invariants,
     late_workers,
@@ -574,6 +577,12 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     if event.kind is FaultKind.CORRUPTED:
         _discard_state(draft, event)
         return
+    if event.error.first_result is not None:
+        anomalies.note_first_result(draft, event.error.first_result)
+        return
+    if event.error.anomaly is not None:
+        anomalies.note_anomaly(draft, event)
+        return
     if event.kind is FaultKind.COLLECTIVE and (reason := draft.state.generation.pause_reason):
         if draft.state.phase is Phase.RUNNING:  # a rank that has paused has closed its connections
             abort(draft, reason)
@@ -616,6 +625,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
         draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
     slots = {member.slot for member in wrong}
     draft.set(mismatch=mismatch, excluded=state.excluded | slots, unhealthy=state.unhealthy - slots)
+    draft.set(precautions=replace(state.precautions, first_result=None))
     # A node that is unreachable now may return later with a copy of an unverified step.
     continue_from(draft, state.plan.generation + 1, Version.last_of(mismatch.verified_step))
     draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)

@@ -267,8 +267,9 @@ def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
     for writer, state_copy in last.writers:
         copies.setdefault(writer, []).append(state_copy)
     # The small state of a dead rank is only in memory, and a full disk has refused that of every
-    # rank. A worker on their node passes it on, or else one on the next node.
-    has_left = 0 if ending.num_failures else draft.state.roster.alive
+    # rank. After an anomaly, the ranks have left that of another step. A worker on their node
+    # passes it on, or else one on the next node.
+    has_left = 0 if ending.num_failures or draft.state.has_anomaly else draft.state.roster.alive
     lacking = draft.state.workers_of(full(_num_ranks(draft.state)) & ~has_left)
     readers, plan = _readers(draft.state), draft.state.plan
     nodes = {its.node for its in lacking}
@@ -286,7 +287,14 @@ def note_written(draft: DecisionDraft, event: ev.Persisted) -> None:
     ending = draft.state.ending
     if ending is None or ending.publisher is None or event.attempt != ending.attempt:
         return
-    if event.note:
+    if event.poison is not None and not draft.state.has_anomaly:
+        draft.keep_only_checkpoints()
+        outcome = (
+            Outcome.TRAIN_FUNCTION_FAILED if ending.outcome is Outcome.DONE else ending.outcome
+        )
+        reason = f"{ending.reason}; step {event.poison.step} is given up, because {event.poison}"
+        draft.set_ending(outcome=outcome, reason=reason, publisher=None, shard_writers=frozenset())
+    elif event.note:
         num_failures = ending.num_failures + 1
         retry_s = draft.now_s + min(num_failures, MAX_PAUSE_S)
         draft.set_ending(problem=event.note, num_failures=num_failures, retry_s=retry_s)
@@ -328,7 +336,8 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
     if ending.outcome is Outcome.DONE and (why := why_not_done(state)):
         close(draft, Outcome.TRAIN_FUNCTION_FAILED, why, has_returned=True)
         return
-    is_lost = state.committed_step > _on_disk(state) and not state.doubts_disk
+    is_given_up = state.doubts_disk or state.has_anomaly
+    is_lost = state.committed_step > _on_disk(state) and not is_given_up
     if ending.is_written:
         reason += f"; step {state.persisted_step} is on disk"
     elif state.config.persists and is_lost and ending.outcome is Outcome.DRAINED:

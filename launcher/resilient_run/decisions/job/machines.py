@@ -256,6 +256,15 @@ def _acquits(draft: DecisionDraft, verdict: FaultVerdict, where: str) -> FaultVe
     return _ends(verdict, f"It also came {where}")
 
 
+def drop_symptom(draft: DecisionDraft, finding: Finding, reason: str) -> None:
+    """End the comparison for a symptom that the job avoids from now on. Otherwise the hardware that
+    the ranks have left would be excluded when the job passes its step."""
+    _take_back_fault(draft)
+    state = draft.state
+    _clear(draft, [node for node, its in state.suspects.items() if _is_alike(its, finding)], reason)
+    draft.set(renewal=None, exchange=None, num_faults=state.num_faults)
+
+
 def _suspect(
     draft: DecisionDraft, nodes: frozenset[str], finding: Finding, *, may_shrink: bool = False
 ) -> bool:
@@ -332,11 +341,13 @@ def next_step(state: JobState, barred: Iterable[str] = ()) -> int | None:
 def _count_fault(draft: DecisionDraft) -> None:
     """Add the root cause to the record of its node, and replace a node with too many faults.
 
-    Faults without progress in between count once, because they may all have the same cause.
+    Faults without progress in between count once, because they may all have the same cause. But the
+    node of an anomaly is known only when the job repeats its step.
     """
     state, cause = draft.state, draft.state.root_cause
     nodes = nodes_of_cause(state)
-    if not state.generation.stepped or state.committed_step <= state.generation.reached_step:
+    has_progress = state.generation.stepped and state.committed_step > state.generation.reached_step
+    if not has_progress and not state.has_anomaly:
         return
     draft.set(last_counted=())
     if cause is None or cause.rank is None or len(nodes) != 1:

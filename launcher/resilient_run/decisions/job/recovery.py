@@ -26,6 +26,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import joined_steps
 from resilient.protocol.model import (
     INSIDE,
     FaultKind,
@@ -502,6 +503,7 @@ def _without_resume_point(
     suspects = _unproven_suspects(state) if may_begin_again else state.suspects
     if holders := frozenset(filter(state.may_hold, suspects)):
         return Readmit(holders, "it has the last copy of the state")
+    may_begin_again |= state.has_anomaly and not state.doubts_disk  # no good state is discarded
     return None if may_begin_again else _without_state(state, found.held)
 
 
@@ -616,12 +618,14 @@ def _next_plan(
 def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
     """Return the resume point with what the job knows about the origin of its step."""
     first_step = state.resumed_from[0][1].step if state.resumed_from else point.step
+    skipped = joined_steps(state.precautions.skipped, state.config.skipped_steps)
     return replace(
         point,
         is_start=0 < point.step <= first_step,
         damaged_steps=state.damaged_steps,
         report_step=machines.deciding_step(state),
         first_generation=state.first_generation_of(point.version),
+        precautions=replace(state.precautions, skipped=skipped),
     )
 
 
@@ -728,6 +732,4 @@ def continue_from(draft: DecisionDraft, generation: int, version: Version) -> No
     """
     kept = [pair for pair in draft.state.resumed_from if pair[1] < version]
     draft.set(resumed_from=(*kept[:1], *kept[1:][-MAX_RESUME_POINTS:], (generation, version)))
-    held = [(w, known) for w, known in draft.state.unranked.items() if known.state_copies]
-    for worker, known in held:
-        draft.change(worker, state_copies=draft.usable(known.state_copies, known.generation))
+    draft.drop_unusable()

@@ -32,6 +32,7 @@ from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import stalls
 from resilient_run.decisions.faults.policy import judge
 from resilient_run.decisions.job import (
+    anomalies,
     ending,
     inspection,
     late_workers,
@@ -273,7 +274,7 @@ def _decide(draft: DecisionDraft) -> None:
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
-    verdict = machines.review(draft, verdict)
+    verdict = anomalies.review(draft, machines.review(draft, verdict))
     if verdict.outcome is None:
         draft.why(verdict.reason)
         slow_remedies.replace_node(draft)

@@ -54,7 +54,8 @@ def _within_nodes(
     """Return the move of each rank to the first of these slots that is on its node.
 
     Two bugs of a script stay with a device, so they would be blamed on it. Many scripts run some
-    code only on local rank 0. And a device is full if all ranks use it by mistake.
+    code only on local rank 0. And a device is full if all ranks use it by mistake. Neither
+    bug causes an anomaly.
     """
     assert state.plan is not None
     error = state.root_cause.error if state.root_cause else None
@@ -65,7 +66,7 @@ def _within_nodes(
     for rank in sorted(ranks):
         source = state.plan.members[rank].slot
         target = next((slot for slot in slots if slot.node == source.node), None)
-        if target is None or source.local_rank == 0:
+        if target is None or (source.local_rank == 0 and not state.has_anomaly):
             return None
         slots.remove(target)
         moves.append(Move(rank, source, target))

@@ -1,0 +1,80 @@
+"""The answer to numbers that are wrong, although no process has failed.
+
+**After an anomaly, only checkpoints count.** Each of them was checked when it was made. Nobody
+knows since when the other copies are wrong, so the job gives them all up.
+
+The ranks then repeat the steps, and name the wrong step and its ranks if it comes again (see
+loop/anomalies.py). From there on, it is a symptom like any other error. It counts for the record of
+its machine. If it comes twice, machines.py runs it on other hardware. Only if it follows the work,
+or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.anomalies import FirstResult, Poison, WrongStep, joined_steps
+from resilient.protocol.model import FaultKind, Outcome, Phase
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults.policy import FaultVerdict
+from resilient_run.decisions.job import machines
+from resilient_run.decisions.job.orders import abort
+
+
+def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
+    """Let the job return to a checkpoint, and choose the precautions for the steps after it."""
+    state, anomaly, worker = draft.state, event.error.anomaly, event.worker
+    assert state.plan is not None and anomaly is not None
+    if any(fault.kind is FaultKind.ANOMALY for fault in state.recovery.faults):
+        return  # many ranks report the same one
+    precautions = replace(state.precautions, first_result=None)
+    if isinstance(anomaly, Poison):
+        precautions = replace(precautions, watch_until=max(precautions.watch_until, anomaly.step))
+    else:
+        precautions = replace(precautions, wrong_step=anomaly.step)
+        if anomaly.ranks and anomaly.ranks[0][0] < state.plan.world_size:
+            worker = state.plan.members[anomaly.ranks[0][0]].worker
+    draft.set(precautions=precautions)
+    draft.fault(FaultKind.ANOMALY, worker, anomaly.step, error=event.error)
+    draft.keep_only_checkpoints()
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, f"{anomaly}, so the job returns to its newest checkpoint")
+
+
+def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
+    """End the generation as a pause does, because its ranks want to compute their step again."""
+    state = draft.state
+    if any(its.kind in (FaultKind.ANOMALY, FaultKind.CORRUPTED) for its in state.recovery.faults):
+        return  # the result comes from a wrong state
+    draft.set(precautions=replace(state.precautions, first_result=result))
+    draft.set_generation(pause_reason=state.generation.pause_reason or str(result))
+    # A rank on another node may have seen the closed connections before this report has come.
+    faults = (its for its in state.recovery.faults if its.kind is not FaultKind.COLLECTIVE)
+    draft.set_recovery(faults=tuple(faults))
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, str(result))
+
+
+def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
+    """Return the verdict after the choice of the user, if a step with NaN would end the job."""
+    state, cause = draft.state, draft.state.root_cause
+    wrong = None if cause is None else cause.anomaly
+    if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
+        return verdict
+    if not isinstance(wrong, WrongStep) or wrong.is_finite:
+        return verdict
+    if wrong.was_skipped:
+        return verdict._replace(reason=f"{verdict.reason}. It also came in a skipped step")
+    if not state.config.skips_nan:
+        return verdict
+    if state.num_skips >= state.config.max_skips:
+        limit = f"The job has reached --max-skips {state.config.max_skips}"
+        return verdict._replace(reason=f"{verdict.reason}. {limit}")
+    machines.drop_symptom(draft, verdict.repeated, "the job skips the step")
+    effect = ev.SkipSteps(((wrong.step, wrong.step),), str(wrong))
+    skipped = joined_steps(state.precautions.skipped, effect.steps)
+    draft.set(precautions=replace(state.precautions, skipped=skipped))
+    draft.set(num_skips=state.num_skips + 1)
+    draft.do(effect)
+    return FaultVerdict(draft.state, None, effect.text)

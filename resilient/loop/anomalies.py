@@ -1,0 +1,167 @@
+"""Notices wrong numbers, and finds the step and the rank on which they began.
+
+Theory of operation
+-------------------
+
+A healthy step is not looked at. The state is scanned for poison only when it is copied (see
+state/keeping/poison.py), when the ranks compare it, before code that may save the model, and at the
+end. A rank that finds poison leaves the generation. The job then returns to its newest checkpoint.
+
+The ranks *watch* the steps that they repeat; see checks/watch.py. **No rank commits a watched step
+before all ranks have found their states finite.** If the poison does not come again, the job has
+the bits of a run without faults. Otherwise the ranks report a `WrongStep`. The next generation
+makes a checkpoint just before this step. So each further attempt costs only one step, and the last
+good step can be written to disk.
+
+Only the state decides whether a step is wrong. A loss or a gradient that is not finite is no fault,
+because a gradient scaler, the script or the optimizer may deal with it.
+
+`--verify-every` also finds wrong steps with finite results; see checks/repetition.py. The leader
+treats both kinds alike; see decisions/job/anomalies.py.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from resilient.checks.watch import StepWatch
+from resilient.devices.device import is_capturing
+from resilient.devices.generation import GenerationContext
+from resilient.gradients.local import LocalGradients
+from resilient.loop.batch_hooks import BatchHooks
+from resilient.loop.context import ProcessContext
+from resilient.loop.steps import Steps
+from resilient.protocol.anomalies import describe_steps
+from resilient.stderr import say
+
+
+class Anomalies:
+    """The search for anomalies in one call of the train function."""
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        generation_context: GenerationContext,
+        steps: Steps,
+        device: torch.device,
+    ) -> None:
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected, self._device = context.protected, device
+        self._precautions = generation_context.resume_point.precautions
+        self._modules: dict[str, nn.Module] = {}
+        self._gradients: LocalGradients | None = None
+        self._watch: StepWatch | None = None
+        self._must_repeat = False  # the step in progress is computed twice
+        self._scanned_step = -1
+
+    def attach(self, objects: Mapping[str, Any]) -> None:
+        """Add the search to the steps, after these have begun."""
+        steps, skipped = self._steps, self._protected.skipped.steps
+        self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        steps.check_finite = self.check_finite
+        steps.before_optimizer.append(self._compare_gradients)
+        steps.before_commit.append(self._end_step)
+        steps.after_commit.append(self._begin_step)
+        steps.between_steps.insert(0, lambda: steps.leave_with(self._protected.poison.refused))
+        self._begin_step()
+        if skipped and self._generation_context.rank == self._generation_context.generation == 0:
+            say(f"this training skips {describe_steps(skipped)}")
+
+    def _begin_step(self) -> None:
+        """Keep only the hooks that the next step needs. A healthy step needs none."""
+        step, every = self._context.step, self._protected.context.verify_every
+        first = self._precautions.first_result
+        is_verified = first is not None and step < first.step
+        self._must_repeat = bool(every) and (step + 1) % every == 0 and not is_verified
+        self._context.repetitions.begin_step()
+        if step >= self._precautions.watch_until:
+            self._end_watch()
+        elif self._watch is None:
+            place = self._generation_context, self._device
+            self._watch = StepWatch(self._modules, *place, self._describe_batch)
+        if not (self._watch or self._must_repeat or "backward" in self._context.injector.points):
+            self._remove_hooks()
+        elif self._gradients is None:
+            self._gradients = LocalGradients(self._modules, self._see_gradient)
+
+    def _see_gradient(self, name: str, gradient: Tensor) -> Tensor:
+        if self._steps.sections.is_running or is_capturing(self._device):
+            return gradient
+        gradient = self._context.injector.spoil(gradient, self._context.step)
+        if self._watch is not None:
+            self._watch.see_gradient(name, gradient)
+        if self._must_repeat:
+            self._context.repetitions.see_gradient(name, gradient)
+        return gradient
+
+    def _describe_batch(self) -> str:
+        hooks = (its for its in self._steps.pending if isinstance(its, BatchHooks))
+        return " and ".join(sorted(its.loader.describe_batch(its.name) for its in hooks))
+
+    def _compare_gradients(self, optimizer: Optimizer | None) -> None:
+        """Compare the gradients of the first optimizer of a repeated step. Collective.
+
+        Args:
+            optimizer: None: this rank has skipped its optimizer, but other ranks may wait for it.
+        """
+        registry = self._protected.live.registry
+        if not self._must_repeat or registry is None:
+            return
+        self._must_repeat = False
+        gradients = {
+            name: param.grad
+            for entry in registry.optimizers
+            for name, param in zip(entry.names, entry.params, strict=True)
+            if entry.optimizer is optimizer and param.grad is not None
+        }
+        repetitions, step = self._context.repetitions, self._context.step
+        self._steps.leave_with(repetitions.compare(step, gradients, self._generation_context))
+
+    def _end_step(self) -> None:
+        """Raise Interrupted on all ranks if a watched step has poisoned the state of any."""
+        step = self._context.step
+        if self._watch is None or self._scanned_step == step + 1:
+            return
+        self._steps.vote_for_step(None)  # other ranks may still wait before their optimizers
+        wrong = self._watch.end_step(step, self._protected.poison.in_objects(step + 1))
+        self._steps.leave_with(wrong and replace(wrong, was_skipped=self._steps.is_skipped))
+        self._scanned_step = step + 1
+
+    def check_finite(self) -> None:
+        """Raise Interrupted if the state is poisoned. All ranks call this at the same places.
+
+        The first call after each step reads the state, and waits for the device.
+        """
+        steps = self._steps
+        if steps.is_made:
+            self._end_step()
+        if (step := steps.step + steps.is_made) != self._scanned_step:
+            steps.leave_with(self._protected.poison.in_objects(step))
+            self._scanned_step = step
+
+    def finish(self) -> None:
+        """Raise Interrupted if the train function has returned with a poisoned state."""
+        poison = self._protected.poison
+        self._steps.leave_with(poison.refused or poison.in_committed())
+
+    def _end_watch(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+        self._watch = None
+
+    def _remove_hooks(self) -> None:
+        if self._gradients is not None:
+            self._gradients.close()
+        self._gradients = None
+
+    def close(self) -> None:
+        """Release the objects of the script."""
+        self._end_watch()
+        self._remove_hooks()
+        self._modules = {}

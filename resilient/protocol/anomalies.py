@@ -1,0 +1,121 @@
+"""The messages about numbers that are wrong, although no process has failed.
+
+A rank that finds an *anomaly* leaves its generation, and reports it. The leader answers with the
+*precautions* of the next generation. loop/anomalies.py tells the part of the ranks, and
+decisions/job/anomalies.py that of the leader.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Iterable
+from typing import TypeAlias
+
+from msgspec import Struct
+
+from resilient.protocol.ranks import Spans, check_spans, describe, from_spans
+
+StepSpans: TypeAlias = tuple[tuple[int, int], ...]
+"""A set of steps: its unbroken runs as (first, last), ascending. A step is named by the value that
+`job.step` has in it."""
+
+
+def joined_steps(*sets: Iterable[tuple[int, int]]) -> StepSpans:
+    """Return the union of these runs of steps, which may overlap and may have any order."""
+    runs: list[tuple[int, int]] = []
+    for first, last in sorted((first, last) for its in sets for first, last in its):
+        if runs and first <= runs[-1][1] + 1:
+            runs[-1] = runs[-1][0], max(runs[-1][1], last)
+        else:
+            runs.append((first, last))
+    return tuple(runs)
+
+
+def has_step(steps: StepSpans, step: int) -> bool:
+    index = bisect(steps, step, key=lambda run: run[0])
+    return index > 0 and step <= steps[index - 1][1]
+
+
+def describe_steps(steps: StepSpans) -> str:
+    """Return "step 7" or "steps 7,20-24". The option `--skip-steps` takes the same form."""
+    text = ",".join(str(first) if first == last else f"{first}-{last}" for first, last in steps)
+    return f"{'step' if text.isdigit() else 'steps'} {text}"
+
+
+class Poison(Struct, frozen=True, tag=True):
+    """A tensor of the state that is not finite. It is not known which step has made it so.
+
+    Attributes:
+        step: the number of steps that this state includes.
+    """
+
+    step: int
+    tensor: str
+
+    def __str__(self) -> str:
+        return f"{self.tensor} is not finite"
+
+
+class WrongStep(Struct, frozen=True, tag=True):
+    """A step with a wrong result, which no rank has committed.
+
+    Attributes:
+        step: the number of committed steps before it.
+        ranks: those on which the wrong values began. It is empty if they are not known.
+        tensor: the first wrong tensor, in words such as "the gradient of model.head.weight".
+        is_finite: the step has given other bits than in its first run. Otherwise it has poisoned
+            the state.
+        samples: the batch of the first of these ranks in words, or "" if it is not known.
+        was_skipped: the optimizers have not used the gradients of this step.
+    """
+
+    step: int
+    ranks: Spans
+    tensor: str
+    is_finite: bool = False
+    samples: str = ""
+    was_skipped: bool = False
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
+
+    def __str__(self) -> str:
+        where = f" on {describe(from_spans(self.ranks))}" if self.ranks else ""
+        if self.is_finite:
+            return f"{self.tensor} had other bits{where} when the step was repeated"
+        return f"{self.tensor} was not finite{where}" + (self.samples and f", with {self.samples}")
+
+
+class FirstResult(Struct, frozen=True, tag=True):
+    """The result of a step that `--verify-every` computes twice. This is no fault.
+
+    Attributes:
+        mesh: the sizes (pp, dp, tp). On another mesh, the step has other bits.
+        checksum: of the gradients of all ranks.
+    """
+
+    step: int
+    mesh: tuple[int, int, int]
+    checksum: int
+
+    def __str__(self) -> str:
+        return "repeating the step to verify it"
+
+
+Anomaly: TypeAlias = Poison | WrongStep
+
+
+class Precautions(Struct, frozen=True, omit_defaults=True):
+    """The orders that follow from the anomalies of a job so far.
+
+    Attributes:
+        watch_until: the ranks watch each step until they have committed this many.
+        wrong_step: the newest `WrongStep`, or -1. The ranks copy the state before it.
+        skipped: the steps whose gradients the optimizers do not get.
+        first_result: the newest one, unless an anomaly has come since.
+    """
+
+    watch_until: int = 0
+    wrong_step: int = -1
+    skipped: StepSpans = ()
+    first_result: FirstResult | None = None

@@ -1,0 +1,50 @@
+"""--verify-every computes a step twice, and finds a wrong gradient that all ranks would apply."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.jobs.recovery.anomalies.runs import assert_as_plain_torch, run_job, run_on_nodes
+
+pytestmark = [pytest.mark.any_device, pytest.mark.slow]
+
+
+@pytest.mark.parametrize(
+    ("layout", "num_ranks"), [("ddp", 1), ("ddp", 2), ("fsdp", 2), ("pipeline", 2)]
+)
+def test_a_wrong_bit_in_a_repeated_step_is_undone(launcher, references, layout, num_ranks):
+    options = f"--verify-every=6 --inject=wrong-gradient:rank={num_ranks - 1},step=17"
+    run = run_job(launcher, options, f"--layout={layout}", num_ranks)
+    assert_as_plain_torch(run, references, f"--layout={layout}")
+    assert [plan.resume_point.step for plan in run.plans()] == [0, 5, 11, 17, 12, 17, 23]
+    line = f"step 17: the gradient of model.4.mask had other bits on rank {num_ranks - 1} when"
+    assert line in run.stderr and "computed twice to verify them: 4" in run.stderr, run.text()
+
+
+def test_a_single_wrong_bit_in_another_step_stays_unseen(launcher, references):
+    run = run_job(launcher, "--verify-every=12 --inject=wrong-gradient:rank=1,step=16")
+    with pytest.raises(AssertionError, match="not equal"):
+        assert_as_plain_torch(run, references, "--layout=ddp")
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
+    launcher, etcd, references, layout
+):
+    options = "--verify-every=12 --inject=wrong-device:rank=1,step=14"
+    run = run_on_nodes(launcher, etcd, options, f"--layout={layout}", 3)
+    assert_as_plain_torch(run, references, f"--layout={layout}")
+    first = min(run.plans(), key=lambda plan: plan.generation)
+    excluded = {its["node"] for its in run.effects("JudgeNode") if its["standing"] == "excluded"}
+    assert excluded == {first.members[1].slot.node}, run.text()
+
+
+def test_kernels_that_are_not_deterministic_end_only_the_repetitions(launcher):
+    run = run_job(launcher, "--verify-every=6 --inject=wrong-device")
+    assert run.code == 0 and run.stderr.count("repeats no more steps") == 1, run.text()
+    assert [plan.resume_point.step for plan in run.plans()] == [0, 5, 0, 5], run.text()
+
+
+def test_a_job_that_was_deterministic_does_not_go_on_with_wrong_gradients(launcher):
+    run = run_job(launcher, "--verify-every=6 --inject=wrong-device:step=8", num_ranks=1)
+    assert run.code == 1 and "dcgmi diag" in run.stderr, run.text()
