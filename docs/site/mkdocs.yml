@@ -34,6 +34,7 @@ nav:
   - Operate:
       - Several nodes: operate/multi-node.md
       - Broken machines: operate/broken-machines.md
+      - Wrong numbers: operate/wrong-numbers.md
       - Slurm: operate/slurm.md
       - Kubernetes: operate/kubernetes.md
       - Python and Ray: operate/launch.md

@@ -26,7 +26,7 @@ from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
 from resilient.errors import ConfigError
-from resilient.protocol.anomalies import StepSpans, joined_steps
+from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
 from resilient.protocol.injections import KINDS
 from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
@@ -520,7 +520,7 @@ def job_spec(args: Namespace) -> dict[str, str]:
         if option.scope == JOB_EXCEPT_PATH and value:
             spec[option.name] = "a directory"
         elif option.scope == JOB and value not in (None, ""):
-            spec[option.name] = _shown(value)
+            spec[option.name] = describe_steps(value) if option.read is _steps else _shown(value)
     return spec
 
 

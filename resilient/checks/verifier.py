@@ -4,7 +4,7 @@ All ranks apply the same averaged gradients, so their parameters and optimizer s
 bits. If one rank differs, its memory or its arithmetic is faulty. This rank has already sent wrong
 gradients to the others, so no rank may keep its state. The coordinator replaces all processes, and
 the job returns to a checkpoint. Checkpoints are only made at steps where the ranks have agreed.
-checks/corruption.py decides which rank is wrong.
+checks/corruption.py decides which rank is wrong. checks/repetition.py finds wrong gradients.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ class Verifier:
         self.every = every
         self.last_due_step: int | None = None
         self._num_sources = len(resume_point.source_ranks)
+        first = resume_point.precautions.first_result
+        self._is_repetition = first is not None and first.step == resume_point.step
         self._earlier = resume_point.mismatch
         self._first_step = resume_point.step
         self.compared_step: int | None = None
@@ -60,7 +62,7 @@ class Verifier:
         sums = encode(sorted(checksums_of(tensors).items()))
         own, earlier = digest_of(sums), self._earlier
         checksums = tuple(checksum for (checksum,) in gather_words([own], None))
-        was_sent = is_first and (earlier is not None or self._num_sources < len(checksums))
+        was_sent = is_first and not (self._is_repetition and self._num_sources == len(checksums))
         if mismatch := find_mismatch(step, checksums, earlier, is_first=was_sent):
             verified_step, checksum = self._verified or (max(step - 1, 0), None)
             return replace(

@@ -64,7 +64,7 @@ class Anomalies:
         """Add the search to the steps, after these have begun."""
         steps, skipped = self._steps, self._protected.skipped.steps
         self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
-        steps.check_finite = self.check_finite
+        steps.finite_checks.append(self._check_finite)
         steps.before_optimizer.append(self._compare_gradients)
         steps.before_commit.append(self._end_step)
         steps.after_commit.append(self._begin_step)
@@ -133,11 +133,7 @@ class Anomalies:
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._steps.is_skipped))
         self._scanned_step = step + 1
 
-    def check_finite(self) -> None:
-        """Raise Interrupted if the state is poisoned. All ranks call this at the same places.
-
-        The first call after each step reads the state, and waits for the device.
-        """
+    def _check_finite(self) -> None:
         steps = self._steps
         if steps.is_made:
             self._end_step()

@@ -181,7 +181,9 @@ class Monitors:
         self._compare_tensors(verifier)
         is_first, verifier.last_due_step = verifier.last_due_step is None, step
         self._checkpoint_on_disk()
-        if is_first or step % verifier.every == 0:  # the first call only reserves the memory
+        if step and step % verifier.every == 0:
+            self._protected.memory.checkpoint_now()
+        elif is_first:  # this reserves the memory
             self._protected.memory.checkpoint()
 
     def _compare_tensors(self, verifier: Verifier) -> None:

@@ -149,7 +149,7 @@ class Steps:
         with_untrained_batch: those of the first two steps that have requested a further batch
             before any backward pass.
         finding: why this rank leaves the generation by itself; see `leave_with`.
-        check_finite: raises Interrupted if the state is poisoned; see anomalies.py.
+        finite_checks: the functions behind `check_finite`; see anomalies.py.
         optimizers: the protected optimizers.
         rounds: is set if the script uses DiLoCo.
         before_optimizer: functions that all ranks call at least once in each step, before any of
@@ -172,7 +172,7 @@ class Steps:
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
         self.finding: OwnFinding | None = None
-        self.check_finite: Callable[[], None] = lambda: None
+        self.finite_checks: list[Callable[[], None]] = []
         self.optimizers: Sequence[Optimizer] = ()
         self.rounds: Rounds | None = None
         self.before_optimizer: list[Callable[[Optimizer | None], None]] = []
@@ -275,6 +275,14 @@ class Steps:
         if self.finding is not None:
             self.check()
 
+    def check_finite(self) -> None:
+        """Raise Interrupted if the state is poisoned. All ranks call this at the same places.
+
+        The first call after each step reads the state, and waits for the device.
+        """
+        for check in self.finite_checks:
+            check()
+
     def check_in_evaluation(self) -> None:
         """Raise Interrupted like `check`, unless the job could then lose its state.
 
@@ -297,7 +305,12 @@ class Steps:
 
         These hooks must run before those of `Protected`, which mark the state as changed. If one of
         these hooks is interrupted, the state is still that of the last commit.
+
+        Raises:
+            ConfigError: the job must skip steps, but the script updates its parameters itself.
         """
+        if self._generation_context.resume_point.precautions.skipped and not optimizers:
+            raise ConfigError("the job can skip a step only if job.protect() gets the optimizer")
         self.is_protected, self.optimizers = True, optimizers
         for optimizer in optimizers:
             if self.rounds is None:
@@ -384,7 +397,7 @@ class Steps:
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.before_last_step, self.before_optimizer, self.before_commit = [], [], []
-        self.check_finite = lambda: None
+        self.finite_checks = []
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()

@@ -188,6 +188,11 @@ class ErrorInfo(Struct, frozen=True):
     first_result: FirstResult | None = None
 
     @property
+    def finding(self) -> Mismatch | Anomaly | FirstResult | None:
+        """The numbers because of which the rank has left, without an exception of the script."""
+        return self.mismatch or self.anomaly or self.first_result
+
+    @property
     def ends_process(self) -> bool:
         """Return whether the process that raised the error has to be replaced."""
         return self.harm in (Harm.CONTEXT, Harm.HARDWARE)

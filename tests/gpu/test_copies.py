@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -11,14 +12,15 @@ import torch
 
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
+from resilient.state.finite import Scan
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.places.part_files import PartImage, view_of
 from resilient.state.protect import Protected
 from resilient.state.snapshot import ToHost
 from tests.components.state.writing import part_of
-from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import Figure, only_hardware
+from tests.gpu import IS_EMULATED, emulator
+from tests.gpu.conftest import Figure, only_emulated, only_hardware
 
 pytestmark = pytest.mark.any_device
 MIB = 1 << 20
@@ -141,6 +143,23 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
     if kind == "cuda":
         num_bytes = sum(tensor.nbytes for tensor in tensors.values())
         figure("a snapshot for the disk", num_bytes / took_s / 1e9, "GB/s")
+
+
+@pytest.mark.gpu
+@only_emulated
+def test_a_scan_for_nan_lets_the_training_go_on(emulated_gpus) -> None:
+    def used() -> tuple[int, int]:
+        own = [its for pid, its in emulator.usages(emulated_gpus) if pid == os.getpid()]
+        return sum(its.num_syncs for its in own), sum(its.to_host_bytes for its in own)
+
+    tensors = parts_of_a_state("cuda")
+    tensors["t3"].div_(0)
+    num_syncs, num_bytes = used()
+    scan = Scan(tensors)
+    assert used()[0] == num_syncs
+    tensors["t0"].fill_(torch.nan)  # the next step
+    assert list(scan.grades()) == ["t3"]
+    assert used() == (num_syncs + 1, num_bytes + 8 * len(tensors))
 
 
 @pytest.mark.gpu

@@ -109,7 +109,7 @@ class Console:
         after = decision.state
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
-        self._tell_faults(before, decision, max(after.committed_step, step))
+        self._tell_faults(before, decision, _step_of(event, max(after.committed_step, step)))
         self._tell_hang(before, decision)
         self._tell_skipped(decision)
         for recovery in self._summarizer.recoveries:
@@ -146,7 +146,6 @@ class Console:
         only if it turns out to be the root cause.
         """
         after, kinds = decision.state, {fault.kind for fault in decision.faults}
-        step = next((fault.step for fault in decision.faults if fault.anomaly), step)
         if after.phase is Phase.STOPPING and before.phase is not Phase.STOPPING:
             self._error = None
             if not after.managed or kinds.isdisjoint(_TOLD_SEPARATELY):
@@ -251,7 +250,9 @@ class Console:
         ranks = "1 rank continues" if plan.world_size == 1 else f"{plan.world_size} ranks continue"
         if plan.in_new_processes:
             ranks += " in new processes"
-        self.say(f"{ranks} from step {point.step} (from {source}{note})")
+        first = point.precautions.first_result
+        purpose = ", to verify it" if first is not None and first.step == point.step else ""
+        self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
 
     def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
         if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
@@ -371,6 +372,12 @@ def _in_last_row(text: str, num_rows: int, num_scrolled: int) -> str:
     """Return the VT100 codes that save the cursor, let the first `num_scrolled` rows scroll,
     replace the last row by the text, and restore the cursor."""
     return f"\x1b7\x1b[1;{num_scrolled}r\x1b[{num_rows};1H\x1b[2K{text}\x1b8"
+
+
+def _step_of(event: ev.Event, newest: int) -> int:
+    """Return the step for a line about an event. A search for wrong numbers repeats older steps."""
+    error = event.error if isinstance(event, ev.WorkerFailed) else None
+    return found.step if error and (found := error.finding) else newest
 
 
 def _who(plan: Plan | None, worker: Worker) -> str:

@@ -183,10 +183,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
 
     with_message: name the message of an exception, and not the line that raised it.
     """
-    if fault.anomaly is not None:
-        return str(fault.anomaly)
-    if fault.error is not None and fault.error.mismatch is not None:
-        return str(fault.error.mismatch)
+    if fault.error is not None and fault.error.finding is not None:
+        return str(fault.error.finding)
     if fault.error is not None and fault.error.checkpoint is not None:
         return fault.error.checkpoint.problem
     who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"

@@ -31,6 +31,7 @@ class MemorySaver:
         self._live = live
         self._poison = poison
         self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
+        self._agreed_step = -1  # the same without the copies for the disk
 
     @property
     def is_on(self) -> bool:
@@ -60,7 +61,7 @@ class MemorySaver:
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
         else:
             checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
-        self._pinned_step = -1
+        self._pinned_step = self._agreed_step = -1
         if predecessor is not None and context.page is not None:
             for other in checkpoints.steps():
                 if record := predecessor.kept(other):
@@ -106,13 +107,12 @@ class MemorySaver:
 
     def checkpoint_now(self) -> None:
         """Write the committed step to the memory of the node, even if the training must wait for
-        the memory or for the copy before. Collective."""
+        the memory or for the copy before. Collective. With `--verify-every`, it must be due."""
         checkpoints, committed = self._context.memory_checkpoints, self._live.committed
-        while checkpoints and committed and self.is_on and self._pinned_step != committed.step:
+        while checkpoints and committed and self.is_on and self._agreed_step != committed.step:
             if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
                 self._context.progress()
                 time.sleep(_POLL_S)
-        self._context.wait_for_copies()
 
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
@@ -125,6 +125,7 @@ class MemorySaver:
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and committed.step % (self._context.verify_every or 1) == 0:
+            self._agreed_step = committed.step
             self.copy(committed.step)
         if begins or self._live.placement.num_shards == 1:
             checkpoints.training_thread_s = time.thread_time() - began_s

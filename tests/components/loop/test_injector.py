@@ -16,7 +16,15 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient.loop.injector import InjectedError, Injector
-from resilient.protocol.injections import KINDS, OF_MACHINES, POINTS, RAISING, Injection, parse
+from resilient.protocol.injections import (
+    KINDS,
+    OF_GRADIENTS,
+    OF_MACHINES,
+    POINTS,
+    RAISING,
+    Injection,
+    parse,
+)
 from resilient.protocol.page import Page
 from tests.support import commands
 from tests.support.waiting import wait_until
@@ -29,7 +37,8 @@ def test_texts_that_are_injections() -> None:
     )
     assert parse("slow:seconds=0.5,generation=1").seconds == 0.5
     assert parse("stop") == Injection("stop")
-    for kind in set(KINDS) - set(OF_MACHINES):
+    assert {parse(kind).at for kind in OF_GRADIENTS} == {"backward"}
+    for kind in set(KINDS) - {*OF_MACHINES, *OF_GRADIENTS}:
         for at in ("batch", "optimizer", "after-step") if kind == "flip-bit" else POINTS:
             if kind not in RAISING or at not in ("joining", "stopping", "waiting"):
                 assert parse(f"{kind}:at={at}").at == at
@@ -40,6 +49,7 @@ def test_texts_that_are_injections() -> None:
     [
         "",
         "explode:rank=1",
+        "nan-gradient:at=batch",
         "kill:rank",
         "kill:rank=-1",
         "kill:rank=1,rank=2",

@@ -335,9 +335,9 @@ def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
     run, may_copy = trained_with(memory, 4), threading.Event()
 
     class SlowCopy(memory_checkpoint._Copy):
-        def _run(self):
+        def _run(self, gate):
             may_copy.wait()
-            super()._run()
+            super()._run(gate)
 
         def wait_for_copies(self, is_aborted):
             may_copy.set()

@@ -79,9 +79,9 @@ def newest_in(memory: NodeMemory) -> Part:
 def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
     copies, start = [], memory_checkpoint._Copy
 
-    def counted(pairs, done):
+    def counted(pairs, *others):
         copies.append(sum(its.nbytes for its, _ in pairs) // BASE_BYTES)
-        return start(pairs, done)
+        return start(pairs, *others)
 
     monkeypatch.setattr(memory_checkpoint, "_Copy", counted)
     job = Tuning(memory)

@@ -209,7 +209,7 @@ def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
 def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch, capsys):
     has_changed, copy = threading.Event(), memory_checkpoint._Copy._run
     monkeypatch.setattr(
-        memory_checkpoint._Copy, "_run", lambda self: has_changed.wait() and copy(self)
+        memory_checkpoint._Copy, "_run", lambda *its: has_changed.wait() and copy(*its)
     )
     memory = NodeMemory.create()
     checkpoints = ready(memory)

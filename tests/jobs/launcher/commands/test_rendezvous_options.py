@@ -160,7 +160,7 @@ OTHER_VALUES = {
     "--replace": "no", "--slow-ranks": "off", "--start-method": "spawn", "--numa-binding": "node",
     "--signals-to-handle": "SIGTERM", "--local-addr": "127.0.0.1", "--inject": "kill:rank=0",
     "--health-check": "json:loads", "--long-check": "json:loads", "--logs-specs": "default",
-    "--arena": "no",
+    "--arena": "no", "--on-nan": "skip",
 }  # fmt: skip
 """A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
 

@@ -28,6 +28,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--layout", choices=["ddp", "fsdp", "pipeline"], default="ddp")
     parser.add_argument("--nan-input", type=int, nargs="*", default=[], help="samples of epoch 0")
     parser.add_argument("--nan-target", type=int, nargs="*", default=[])
+    parser.add_argument("--nan-clip", type=int, help="a step whose clipping has a limit of NaN")
     parser.add_argument("--scaler", action="store_true", help="mixed precision, which overflows")
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--leave-out", type=int, nargs="*", default=[])
@@ -48,15 +49,17 @@ class Masked(nn.Linear):
 class Training:
     """Everything that the plain script and the train function have in common."""
 
-    def __init__(self, args: argparse.Namespace, device: torch.device, mesh) -> None:
+    def __init__(
+        self, args: argparse.Namespace, device: torch.device, mesh, num_replicas: int
+    ) -> None:
         self.args, self.device, self.schedule = args, device, None
         torch.manual_seed(0)
-        size = STEPS_PER_EPOCH * BATCH_SIZE * mesh["dp"].size()
+        size = STEPS_PER_EPOCH * BATCH_SIZE * num_replicas
         self.data = TensorDataset(torch.randn(size, 6), torch.rand(size, 4), torch.arange(size))
         layers = nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 16), Masked()
         self.model = self.net = nn.Sequential(*layers).to(device)
         if args.layout == "ddp":
-            self.model = nn.parallel.DistributedDataParallel(self.net, broadcast_buffers=False)
+            self.model = nn.parallel.DistributedDataParallel(self.net)
         elif args.layout == "fsdp":
             for part in self.net[0], self.net[4], self.net:
                 fully_shard(part, mesh=mesh["dp"])
@@ -93,6 +96,9 @@ class Training:
             self.schedule.step(x)
 
     def end_step(self, *, updates: bool = True) -> None:
+        if self.scheduler.last_epoch == self.args.nan_clip:
+            self.scaler.unscale_(self.optimizer)
+            nn.utils.clip_grad_norm_(self.net.parameters(), torch.nan)
         if updates:
             self.scaler.step(self.optimizer)
             self.scaler.update()
@@ -118,7 +124,7 @@ def plain(args: argparse.Namespace) -> None:
     num_stages = 2 if args.layout == "pipeline" else 1
     shape = num_stages, dist.get_world_size() // num_stages
     mesh = init_device_mesh(device.type, shape, mesh_dim_names=("pp", "dp"))
-    training = Training(args, device, mesh)
+    training = Training(args, device, mesh, shape[1])
     sampler = DistributedSampler(training.data, shape[1], mesh["dp"].get_local_rank(), False)
     loader = DataLoader(training.data, BATCH_SIZE, sampler=sampler)
     for epoch in range(NUM_EPOCHS):
@@ -134,7 +140,7 @@ def plain(args: argparse.Namespace) -> None:
 
 
 def train(job, args: argparse.Namespace) -> None:
-    training = Training(args, job.device, job.mesh)
+    training = Training(args, job.device, job.mesh, job.first_world_size)
     loader = job.loader(training.data, BATCH_SIZE)
     names = "model", "optimizer", "scheduler", "scaler"
     job.protect(loader=loader, **{name: getattr(training, name) for name in names})

@@ -10,6 +10,8 @@ from tests.jobs.recovery.anomalies.runs import (
     run_on_nodes,
     steps_without_nan,
 )
+from tests.jobs.recovery.harness import final_state
+from tests.support.forms import gpu_sample
 
 pytestmark = pytest.mark.any_device
 slow = pytest.mark.slow
@@ -44,7 +46,7 @@ def test_a_bad_sample_stops_the_job_with_the_last_good_step(launcher, references
 
 
 @slow
-@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+@pytest.mark.parametrize("layout", ["ddp", gpu_sample("fsdp")])
 def test_bad_batches_are_skipped_also_at_both_ends_of_an_epoch(launcher, references, layout):
     arguments = f"--layout={layout} --nan-input 0 85 --nan-target 100 191"
     run = run_job(launcher, "--on-nan=skip", arguments)
@@ -95,6 +97,33 @@ def test_a_nan_that_follows_the_data_costs_no_node(launcher, etcd, references, l
     assert_as_plain_torch(run, references, f"{arguments} --leave-out 5")
     assert len({plan.members[1].slot.node for plan in run.plans()}) == 2, run.text()
     assert "is excluded" not in run.stderr, run.text()
+
+
+@slow
+@pytest.mark.gpu_sample
+def test_an_overflow_that_a_scaler_skips_is_no_fault(launcher, references):
+    """It skips the first steps, and the bad batch. The job skips a further step on request."""
+    arguments = "--scaler --nan-target 170"
+    run = run_job(launcher, "--skip-steps=15", arguments)
+    assert run.generations == 1 and final_state(run.out)["scale"] < 2**25, run.text()
+    assert_as_plain_torch(run, references, f"{arguments} --leave-out 15")
+
+
+@pytest.mark.gpu
+@slow
+def test_with_mixed_precision_only_the_step_after_the_overflows_is_wrong(launcher, references):
+    """The NaN comes after the scaler has looked, so the job repeats the overflows, too."""
+    run = run_job(launcher, "--on-nan=skip --memory-checkpoint-every=0", "--scaler --nan-clip 14")
+    assert [its["steps"] for its in run.effects("SkipSteps")] == [[[14, 14]]], run.text()
+    assert_as_plain_torch(run, references, "--scaler --leave-out 14")
+
+
+@pytest.mark.gpu
+@slow
+def test_an_exchange_on_one_node_finds_the_gpu_that_gives_nan(launcher):
+    run = run_job(launcher, "--on-nan=skip --min-world-size=1 --inject=nan-device:rank=0,step=14")
+    assert run.code == 0 and run.effects("SkipSteps") == [], run.text()
+    assert [its["slot"][1] for its in run.effects("ExcludeSlot")] == [0], run.text()
 
 
 LOOP = """

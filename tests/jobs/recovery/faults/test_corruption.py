@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 import torch
 
+from resilient.protocol.model import Plan
 from resilient.state.fingerprint import checksums_of
 from tests.jobs.recovery.harness import EXACT, Run, assert_same_state, launched
 from tests.jobs.recovery.nodes import Nodes
@@ -16,11 +18,16 @@ pytestmark = pytest.mark.any_device
 DDP_SCRIPT = Path(__file__).parents[1] / "ddp_script.py"
 
 
+def first_result(plan: Plan) -> object:
+    return plan.resume_point.precautions.first_result
+
+
 def generations(run: Run) -> list[tuple[int, list[int]]]:
-    """Return the first step and the local ranks of each generation after the first one."""
+    """Return the first step and the local ranks of each generation that follows a fault."""
     return [
         (plan.resume_point.step, sorted(member.slot.local_rank for member in plan.members))
-        for plan in run.plans()[1:]
+        for before, plan in pairwise(run.plans())
+        if first_result(plan) in (None, first_result(before))
     ]
 
 
@@ -68,7 +75,7 @@ def test_two_ranks_recompute_the_step_to_name_the_wrong_one(launch, exact_unbrok
     flip = "--inject=flip-bit:rank=0,step=7,at=after-step,times=2"
     run = launched(launch, "--verify-every=5", "--min-world-size=1", flip, num_ranks=2)
     assert generations(run) == [(5, [0, 1]), (5, [0, 1]), (5, [1])], run.text()
-    assert "only one rank" in run.stderr, run.text()
+    assert "1 rank continues from step 14 (from the memory of rank 0), to verify" in run.stderr
     assert_same_state(run, exact_unbroken())
 
 
@@ -157,7 +164,7 @@ def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, laun
     expected = unbroken(script=script, num_ranks=2)
     flip = "--inject=flip-bit:rank=0,step=4"
     run = launch("--verify-every=4", "--min-world-size=1", flip, script=script, num_ranks=2).wait()
-    assert run.code == 0 and run.generations > 1, run.text()
+    assert run.code == 0 and generations(run), run.text()
     assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set(), run.text()
     assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()
 

@@ -38,6 +38,7 @@ parser.add_argument("--resume", type=Path)
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--test-best", action="store_true", help="load the best weights at the end")
 parser.add_argument("--no-dropout", action="store_true")
+parser.add_argument("--save-every", type=int, metavar="STEPS", help="also save within the epochs")
 parser.add_argument("--die", action="append", default=[])
 parser.add_argument("--lose-node", action="store_true", help="a new process finds no small state")
 script_parts.add_arguments(parser)
@@ -167,6 +168,7 @@ def main(job: resilient.Job) -> None:
         "enable_model_summary": False,
         "use_distributed_sampler": not ARGS.in_order,  # it would shuffle
     }
+    often = ModelCheckpoint(ARGS.out / "often", every_n_train_steps=ARGS.save_every, save_top_k=-1)
     checkpoint = ModelCheckpoint(str(ARGS.out / "checkpoints"), monitor="val_loss", save_top_k=-1)
     sizes = {"data_parallel_size": job.world_size, "tensor_parallel_size": 1}
     sharded = ModelParallelStrategy(**({} if ARGS.default_mesh else sizes))
@@ -175,7 +177,11 @@ def main(job: resilient.Job) -> None:
         devices=job.world_size,
         strategy=sharded if ARGS.fsdp else "ddp",
         logger=Memory(),
-        callbacks=[checkpoint, EarlyStopping("val_loss", patience=99 if ARGS.no_stop else 3)],
+        callbacks=[
+            checkpoint,
+            EarlyStopping("val_loss", patience=99 if ARGS.no_stop else 3),
+            *[often] * bool(ARGS.save_every),
+        ],
         **{**options, **ARGS.options},
     )
     job.adapt(trainer)

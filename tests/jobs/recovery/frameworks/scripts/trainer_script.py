@@ -35,6 +35,7 @@ parser.add_argument("--files", type=int, help="train on a stream of `datasets` w
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-flos", action="store_true", help="a killed rank may lose those of a step")
+parser.add_argument("--leave-out", type=int, metavar="STEP", help="make no update in this step")
 parser.add_argument("--die", action="append", default=[])
 script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
@@ -104,6 +105,12 @@ class Dies(TrainerCallback):
             print(state.epoch, file=file)
 
 
+class LeavesOut(TrainerCallback):
+    def on_pre_optimizer_step(self, args, state, control, model, **_):
+        if state.global_step == ARGS.leave_out:
+            model.zero_grad()
+
+
 class Counts(Trainer):
     """Adds a counter of its own to the log."""
 
@@ -154,7 +161,7 @@ def main(job: resilient.Job) -> None:
         train_dataset=training_data(),
         eval_dataset=Numbers(50, 1),
         data_collator=pad,
-        callbacks=[Dies(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
+        callbacks=[Dies(), LeavesOut(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
     )
     job.adapt(trainer)
     trainer.train(resume_from_checkpoint=ARGS.resume)

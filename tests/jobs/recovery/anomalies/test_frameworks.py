@@ -1,0 +1,53 @@
+"""A framework saves no poisoned model, and skips a step as it would without the runtime."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.jobs.recovery.frameworks.runs import (
+    NEEDS_FRAMEWORKS,
+    finish,
+    options,
+    plain_under_torchrun,
+    reference,
+)
+from tests.jobs.recovery.harness import assert_same_state, final_state
+
+pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.any_device]
+
+BAD_BATCH = "--inject=nan-gradient:rank=1,step=18,times=inf"
+
+
+def test_the_trainer_skips_a_bad_batch_and_repeats_a_single_nan(launch, tmp_path):
+    arguments = "--in-order", options(gradient_accumulation_steps=2, load_best_model_at_end=False)
+    faults = "--on-nan=skip", BAD_BATCH, "--inject=nan-gradient:rank=0,step=6"
+    run = finish(launch, "trainer", *arguments, faults=faults)
+    assert [its["steps"] for its in run.effects("SkipSteps")] == [[[18, 18]]], run.text()
+    assert "on rank 1, with the samples 100, 101, 102, 103, 108, " in run.stderr, run.text()
+    plain_under_torchrun("trainer", tmp_path, *arguments, "--leave-out=18")
+    got, expected = (final_state(its)["model"] for its in (run.out, tmp_path))
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("name", "argument", "files"),
+    [
+        ("trainer", options(save_steps=2, eval_steps=2), "checkpoints/checkpoint-*"),
+        ("lightning", "--save-every=1", "often/*"),
+    ],
+    ids=["trainer", "lightning"],
+)
+def test_the_files_of_a_framework_end_with_the_last_good_step(launch, name, argument, files):
+    run = finish(launch, name, argument, faults=[BAD_BATCH], code=1)
+    assert "FAILED at step 18: the gradient of model." in run.stderr, run.text()
+    names = (path.stem.replace("=", "-") for path in run.out.glob(files))
+    assert max(int(its.rpartition("-")[2]) for its in names) == 18, run.text()
+
+
+@pytest.mark.parametrize("name", ["accelerate", "lightning"])
+def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name):
+    faults = ["--inject=nan-gradient:rank=1,step=5", "--inject=wrong-gradient:rank=0,step=15"]
+    run = finish(launch, name, faults=["--verify-every=16", *faults])
+    assert "is not finite" in run.stderr and "other bits on rank 0" in run.stderr, run.text()
+    assert_same_state(run, reference(unbroken, name))
