@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from resilient.protocol import events as ev
 from resilient.protocol import wire
+from resilient.protocol.anomalies import Poison
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     ErrorInfo,
@@ -53,6 +54,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.WorkerFinished(wire.SELF, 1, 40, ()),
     ev.Persisted(wire.SELF, 40),
     ev.Persisted(wire.SELF, None, "disk full"),
+    ev.Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
     ev.DrainRequested(15),
     wire.HandlesStop((15, 2)),
     wire.CollectiveFound("all_reduce"),
@@ -203,6 +205,7 @@ EFFECTS: list[ev.Effect] = [
     ev.Finish(Outcome.TRAIN_FUNCTION_FAILED, CAUSE, "why"),
     ev.Release("n1", "asked to leave"),
     ev.MoveRanks("moving rank 1"),
+    ev.SkipSteps(((7, 7), (20, 24)), "a gradient was not finite"),
     ev.AnswerRelease("n1", "n0", "it stays"),
     ev.ListMachine("m1", "no link"),
     ev.ClearMachine("m1"),
