@@ -52,6 +52,9 @@ of each that is inside on these nodes (on all, if none is named).
                                  or not the first shard. "refused": the storage has failed
     failed w0 none damaged=40    the checkpoint of this step is damaged; unreadable=: the storage
                                  has failed
+    failed w0 poison step=40     its state is not finite; "persisted w0 poison=40": that of a write
+    failed w0 wrong=1 step=36    this step has given a NaN, which began on rank 1
+    failed w0 first step=36      the ranks want to compute this step again
 
 A file is complete: an effect that is not listed fails it. `python -m tests.scenarios.scenario
 FILE...` prints files with what happens now; look at every line before you keep it.
@@ -68,6 +71,7 @@ from typing import Any
 from msgspec.structs import fields, replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import FirstResult, Poison, Precautions, WrongStep, describe_steps
 from resilient.protocol.model import (
     BadCheckpoint,
     Config,
@@ -122,6 +126,14 @@ def show_resume_point(resume_point: ResumePoint) -> str:
     return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}{damaged}"
 
 
+def show_precautions(precautions: Precautions) -> str:
+    text = f"; watches until {precautions.watch_until}" * bool(precautions.watch_until)
+    text += f"; copies {precautions.wrong_step}" * (precautions.wrong_step >= 0)
+    text += f"; skips {describe_steps(precautions.skipped)}" * bool(precautions.skipped)
+    first = precautions.first_result
+    return text + (f"; verifies {first.step}" if first else "")
+
+
 def show_damaged(steps: tuple[int, ...]) -> str:
     return f" damaged {','.join(map(str, steps))}" if steps else ""
 
@@ -147,6 +159,7 @@ def show_effect(effect: ev.Effect) -> str:
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
             where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
             where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
+            where += show_precautions(plan.resume_point.precautions)
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
@@ -175,6 +188,8 @@ def show_effect(effect: ev.Effect) -> str:
             return f"test {' '.join(sorted(effect.nodes))}" + f" busy={','.join(busy)}" * bool(busy)
         case ev.MoveRanks():
             return "move"
+        case ev.SkipSteps(steps):
+            return f"skip {describe_steps(steps)}"
         case ev.JudgeNode(node, standing):
             return f"{standing.value} {node}"
         case ev.ListMachine(name):
@@ -280,6 +295,12 @@ def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
 
 
 def _error(line: Line) -> ErrorInfo:
+    if "poison" in line.words:
+        return ErrorInfo("", "", anomaly=Poison(line.number("step"), "weight"))
+    if (rank := line.number("wrong")) is not None:
+        return ErrorInfo("", "", anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
+    if "first" in line.words:
+        return ErrorInfo("", "", first_result=FirstResult(line.number("step"), (1, 1, 1), 0))
     name = line.options.get("error", "builtins.ValueError")
     harm = Harm[line.options.get("harm", "none").upper()]
     where = line.options.get("at", "train.py:7")
@@ -326,6 +347,8 @@ def _exited(line: Line, state: JobState) -> ev.Event:
 def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt to write, or else to a look at the disk."""
     ending = state.ending or Ending(Outcome.DONE)
+    if step := line.number("poison"):
+        return ev.Persisted(line.worker(), None, "bad", ending.attempt, Poison(step, "weight"))
     note = "disk full" if "refused" in line.words else ""
     return ev.Persisted(line.worker(), line.number("step"), note, ending.attempt)
 
