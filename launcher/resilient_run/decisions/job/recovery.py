@@ -503,8 +503,17 @@ def _without_resume_point(
     suspects = _unproven_suspects(state) if may_begin_again else state.suspects
     if holders := frozenset(filter(state.may_hold, suspects)):
         return Readmit(holders, "it has the last copy of the state")
-    may_begin_again |= state.has_anomaly and not state.doubts_disk  # no good state is discarded
+    may_begin_again |= _has_no_good_step(state)
     return None if may_begin_again else _without_state(state, found.held)
+
+
+def _has_no_good_step(state: JobState) -> bool:
+    """Return whether a job without a checkpoint discards nothing if it begins again. This is so
+    after an anomaly, and until the job has made its first step once more."""
+    assert state.plan is not None
+    is_at_start = not state.plan.resume_point.step and not state.generation.stepped
+    has_returned = state.distrusted_generation >= 0 and is_at_start
+    return (state.has_anomaly or has_returned) and not state.doubts_disk
 
 
 def _has_had_no_copy(state: JobState) -> bool:
