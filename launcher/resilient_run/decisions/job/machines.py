@@ -97,6 +97,10 @@ def _move_repeated(draft: DecisionDraft, verdict: FaultVerdict, finding: Finding
     has_exchanged = last is not None and _is_alike(last.finding, finding)
     if has_exchanged and (answer := _after_exchange(draft, verdict, slots)) is not None:
         return answer
+    if last is not None and state.has_anomaly and last.finding.step != finding.step:
+        # A bad device spoils the first step after any checkpoint. Without a comparison of its own,
+        # the batch of this step would get the blame.
+        draft.set(exchange=None)
     is_everywhere = len(slots) == plan.world_size or 1 < plan.num_nodes == len(nodes)
     if is_everywhere:
         _take_back_fault(draft)
