@@ -211,9 +211,9 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
         what = f"the same error came again at step {cause.step}"
         yield key, cause, what, ", so the cause is in the script"
-    if cause.anomaly is not None:
-        kind, what, blame = _symptom_of(cause.anomaly)
-        yield (cause.step, kind, ""), cause, what, blame
+    if cause.anomaly is not None and (key := anomaly_key(cause)):
+        _, what, blame = _symptom_of(cause.anomaly)
+        yield key, cause, what, blame
     has_mesh = state.plan is not None and state.plan.mesh is not None
     if cause.hang and (origin := hangs.origin(state.recovery.stacks, has_mesh=has_mesh)):
         what = f"the job hung twice at the same place in step {cause.step}"
@@ -242,6 +242,11 @@ def _symptom_of(anomaly: Anomaly) -> tuple[str, str, str]:
         )
     what = f"the state was not finite again after step {anomaly.step}"
     return "not finite", what, ", so the cause is in its batch or in the model"
+
+
+def anomaly_key(fault: Fault) -> Symptom | None:
+    """Return the key in `errors_seen` of the anomaly of this fault, if it has one."""
+    return None if fault.anomaly is None else (fault.step, _symptom_of(fault.anomaly)[0], "")
 
 
 def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:

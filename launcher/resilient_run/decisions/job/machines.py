@@ -45,6 +45,7 @@ from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults.policy import (
     ANY_FAULT,
     FaultVerdict,
+    anomaly_key,
     is_unexplained,
     next_due_step,
     nodes_of_cause,
@@ -380,7 +381,8 @@ def _count_fault(draft: DecisionDraft) -> None:
         f"it has had {number} faults, the last in rank {rank} at step "
         f"{cause.step}, and the other nodes have had {mean:.2g} on average"
     )
-    finding = Finding(evidence, state.committed_step, rank=rank)
+    # With its symptom, the node returns if a wrong step follows the work.
+    finding = Finding(evidence, state.committed_step, anomaly_key(cause), rank=rank)
     if error is not None:  # it often belongs to the work, so it gets the time to follow its rank
         symptom = cause.step, error.type_name, error.frame
         finding = replace(finding, step=next_due_step(state, cause), symptom=symptom)
