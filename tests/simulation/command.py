@@ -85,7 +85,9 @@ def _parser() -> argparse.ArgumentParser:
         default=DEFAULT_NUM_NODES,
         help=f"number of nodes of the simulated cluster (default: {DEFAULT_NUM_NODES})",
     )
-    parser.add_argument(
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--nan", action="store_true", help="add steps whose gradients have a NaN")
+    kinds.add_argument(
         "--machines",
         action="store_true",
         help="add broken machines, and the bugs that look like them; needs at least 3 nodes",
@@ -130,6 +132,8 @@ def _run(arguments: argparse.Namespace) -> int:
     simulate = functools.partial(run, num_nodes=arguments.nodes)
     if arguments.machines:
         simulate = functools.partial(simulate, machines=True)
+    if arguments.nan:
+        simulate = functools.partial(simulate, nan=True)
     began_s = time.monotonic()
     summaries: list[RunSummary] = []
     try:
@@ -141,7 +145,9 @@ def _run(arguments: argparse.Namespace) -> int:
                 print(f"{summary.seed} {summary.trace_hash}", flush=True)
             if summary.checker is not None:
                 text = _failure_text(summary, arguments.nodes)
-                print(text + " --machines" * arguments.machines, flush=True)
+                print(
+                    text + " --machines" * arguments.machines + " --nan" * arguments.nan, flush=True
+                )
                 if arguments.shrink:
                     print(_shrunk_text(simulate, summary.seed), flush=True)
         if arguments.shrink and not _num_failed(summaries):

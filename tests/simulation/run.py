@@ -20,6 +20,7 @@ from tests.simulation.faults.kinds import (
     draw_all,
     settings,
     with_bad_machine,
+    with_nan,
 )
 from tests.simulation.world.cluster import Cluster
 
@@ -67,6 +68,7 @@ def run(
     faults: Sequence[InjectedFault] | None = None,
     chosen: Settings | None = None,
     machines: bool = False,
+    nan: bool = False,
 ) -> Result:
     """Simulate one job.
 
@@ -76,9 +78,10 @@ def run(
             seed.
         chosen: use this cluster and job instead of those of the seed.
         machines: the seed stands for a job with broken machines; see `with_bad_machine`.
+        nan: the seed stands for a job that meets NaN; see `with_nan`.
     """
-    if machines:
-        chosen, drawn = with_bad_machine(seed, num_nodes)
+    if machines or nan:
+        chosen, drawn = (with_nan if nan else with_bad_machine)(seed, num_nodes)
         faults = drawn if faults is None else faults
     chosen = chosen or settings(seed, num_nodes)
     injected = tuple(draw_all(seed, chosen) if faults is None else faults)

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct, structs
 
+from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.state import Durable
@@ -36,7 +37,8 @@ def show(value: object) -> str:
         case Plan():
             return _show_plan(value)
         case ErrorInfo():
-            return f"{value.type_name} {value.frame}"
+            finding = value.anomaly or value.first_result
+            return show(finding) if finding else f"{value.type_name} {value.frame}"
         case WorkerReport():
             return _show_report(value)
         case ch.Published():
@@ -53,6 +55,7 @@ def _show_plan(plan: Plan) -> str:
     text += f"+{point.num_sections}" if point.num_sections else ""
     text += f" from {','.join(map(str, point.source_ranks))}" if point.source_ranks else ""
     text += f" damaged {show(point.damaged_steps)}" if point.damaged_steps else ""
+    text += f" {show(point.precautions)}" if point.precautions != Precautions() else ""
     text += f" mesh {show(plan.mesh)}" if plan.mesh else ""
     return text + (f" donors {show(plan.donors)}" if plan.donors else "")
 

@@ -6,6 +6,7 @@ only the delays of messages and processes.
 
 python -m tests.simulation.story SEED NODES     shrinks a seed that fails, and prints its story
 python -m tests.simulation.story SEED NODES --machines      does so for a job with broken machines
+python -m tests.simulation.story SEED NODES --nan           does so for a job that meets NaN
 python -m tests.simulation.story FILE           prints everything that happens in a story
 """
 
@@ -21,7 +22,13 @@ from typing import Any
 
 import msgspec
 
-from tests.simulation.faults.kinds import InjectedFault, Settings, settings, with_bad_machine
+from tests.simulation.faults.kinds import (
+    InjectedFault,
+    Settings,
+    settings,
+    with_bad_machine,
+    with_nan,
+)
 from tests.simulation.run import Result, run
 from tests.simulation.shrink import shrink
 
@@ -75,16 +82,17 @@ def _without_defaults(fault: InjectedFault) -> dict[str, Any]:
     return {its.name: value for its, value in values if value != its.default}
 
 
-def of_seed(seed: int, num_nodes: int, *, machines: bool = False) -> Story:
+def of_seed(seed: int, num_nodes: int, *, machines: bool = False, nan: bool = False) -> Story:
     """Return the story of a seed that fails.
 
     Raises:
         ValueError: the seed breaks no promise.
     """
-    simulate = functools.partial(run, num_nodes=num_nodes, machines=machines)
+    simulate = functools.partial(run, num_nodes=num_nodes, machines=machines, nan=nan)
     shrunk = shrink(simulate, seed, simulate(seed))
     assert shrunk.violation is not None
-    chosen = with_bad_machine(seed, num_nodes)[0] if machines else settings(seed, num_nodes)
+    draw = with_nan if nan else with_bad_machine
+    chosen = draw(seed, num_nodes)[0] if machines or nan else settings(seed, num_nodes)
     return Story(seed, shrunk.violation.checker, chosen, shrunk.faults)
 
 
@@ -94,6 +102,8 @@ def main(arguments: Sequence[str]) -> None:
             print(dumps(of_seed(int(seed), int(num_nodes))), end="")
         case [seed, num_nodes, "--machines"]:
             print(dumps(of_seed(int(seed), int(num_nodes), machines=True)), end="")
+        case [seed, num_nodes, "--nan"]:
+            print(dumps(of_seed(int(seed), int(num_nodes), nan=True)), end="")
         case [path]:
             print(*load(Path(path)).run().trace, sep="\n")
         case _:

@@ -11,8 +11,8 @@ from tests.simulation.mutants import MAX_SEEDS, MUTANTS, find
 from tests.simulation.run import run
 from tests.support.references import References
 
-MIN_MUTATIONS = 76
-MIN_CHECKERS = 19
+MIN_MUTATIONS = 86
+MIN_CHECKERS = 23
 
 
 @pytest.fixture

@@ -30,6 +30,7 @@ from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
+from tests.simulation.checks.anomaly_checks import AnomalyChecks
 from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks
 from tests.simulation.checks.node_checks import NodeChecks
@@ -78,6 +79,7 @@ class Checks:
         self.node_checks = NodeChecks(cluster, self)
         self.disk_checks = DiskChecks(cluster, self)
         self.machine_checks = MachineChecks(cluster, self)
+        self.anomaly_checks = AnomalyChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
         self._broken: Mapping[str, Finding] = {}  # the excluded nodes of the last plan
         self.expelled: set[tuple[str, int]] = set()  # the name and the incarnation of each node
@@ -125,6 +127,7 @@ class Checks:
         if record.archive is not None:
             self._excluded = self._excluded | record.archive.excluded
         base = self._check_resume_point(plan, self.bases.get(last))
+        self.anomaly_checks.on_plan(plan, base)
         self.plans[generation] = plan
         self.bases[generation] = base
 
@@ -283,7 +286,7 @@ class Checks:
         """
         processes = self._readers(plan)
         known = [copy for p in processes for copy in p.agent.reported_memory]
-        known += [copy for p in processes if p.stage != "gone" for copy in p.copies()]
+        known += [copy for p in processes if p.stage != "gone" for copy in self.trusted(p)]
         step = self.newest(known, base)
         self.ensure(
             step <= plan.resume_point.step,
@@ -316,7 +319,7 @@ class Checks:
                 continue
             if worker.node in self.machine_checks.cut_nodes:  # it cannot send its state
                 continue
-            known = known + process.copies()
+            known = known + self.trusted(process)
             if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
                 known += process.agent.reported_memory
             step = self.newest(known, base)
@@ -333,9 +336,14 @@ class Checks:
             (agent.name, i) not in self.cluster.excluded for i in range(agent.host.num_slots)
         )
 
+    def trusted(self, process: Process) -> list[SimulatedCopy]:
+        """Return the copies of a process, without those that an anomaly has put in doubt."""
+        doubted = self.anomaly_checks.doubted_generation
+        return [its for its in process.copies() if its.generation > doubted]
+
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
         """Return the whole states of a process that belong to the history of the job."""
-        return self.continued(process.copies(), base)
+        return self.continued(self.trusted(process), base)
 
     def newest(self, copies: list[SimulatedCopy], base: int | None) -> int:
         return max(
@@ -452,6 +460,7 @@ class Checks:
         )
         for cause, inner in decision.decisions:
             state = inner.state
+            self.anomaly_checks.on_decision(decision.state.term, cause, inner)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, ev.WorkerSlow):
                 lags = self.cluster.processes[cause.worker].lags
@@ -534,6 +543,7 @@ class Checks:
     def at_end(self) -> None:
         """Check that no process is left after all agents have heard that the job is over."""
         self.machine_checks.at_end()
+        self.anomaly_checks.at_end()
         for worker, process in self.cluster.living():
             self.ensure(
                 process.unkillable or process.agent.is_dead,

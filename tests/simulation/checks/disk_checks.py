@@ -114,7 +114,11 @@ class DiskChecks:
             # If all reports of steps are lost with their nodes, no leader can know of the training.
             is_known = record.archive is not None and record.archive.committed_step > 0
             text = f"{name} begins again after a memory checkpoint"
-            self.checks.ensure(not (is_known and self.has_had_copy), promise, text)
+            if 0 <= self.checks.anomaly_checks.doubted_generation == max(self.checks.plans):
+                # After an anomaly, the first state is the newest good one if no other is left.
+                self.checks.ensure(self.checks.outcome_checks.is_lost_in_memory(), promise, text)
+            else:
+                self.checks.ensure(not (is_known and self.has_had_copy), promise, text)
             self.has_had_copy = False
         self._scanned_s = inf
 
@@ -189,7 +193,7 @@ class DiskChecks:
             copy
             for worker, process in agent.processes.items()
             if process.stage != "gone" and not (process.stuck or process.doomed or worker in killed)
-            for copy in process.copies()
+            for copy in self.checks.trusted(process)
         ]
 
     def _newest(self, copies: list[SimulatedCopy]) -> int:

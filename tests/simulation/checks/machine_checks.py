@@ -53,7 +53,7 @@ class MachineChecks:
 
     def at_end(self) -> None:
         cluster, checks = self._cluster, self._checks
-        if not cluster.settings.has_one_fault:
+        if not cluster.settings.has_one_fault or cluster.settings.has_nan:
             return
         healthy = sorted(self._excluded - self.bad_nodes - (self.repaired_nodes & self._not_due))
         checks.ensure(not healthy, "no healthy machine stays excluded", f"{healthy}")

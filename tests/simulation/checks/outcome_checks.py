@@ -126,7 +126,7 @@ class OutcomeChecks:
             # disk_checks.py judges the part of these three that concerns the disk.
             Outcome.NOT_SAVED: lambda: self._is_done() or self._is_drained(),
             Outcome.UNREADABLE: lambda: config.persists,
-            Outcome.MISCONFIGURED: lambda: config.persists and self._is_lost_in_memory(),
+            Outcome.MISCONFIGURED: lambda: config.persists and self.is_lost_in_memory(),
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
             Outcome.NODE_LOST: lambda: self._has_lacked_nodes,
@@ -175,8 +175,10 @@ class OutcomeChecks:
         return self._none_was_ready() or self._is_done()
 
     def _has_failed(self) -> bool:
-        """Return whether an error or a crash has come twice at the same step, or whether ranks
-        have still died without progress after an exclusion."""
+        """Return whether an error, a crash or a NaN has come twice at the same step, or whether
+        ranks have still died without progress after an exclusion."""
+        if self.checks.anomaly_checks.may_fail():
+            return True
         has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
         # A worker has its rank when the plan is made, which is before it hears of the plan.
         ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
@@ -228,13 +230,13 @@ class OutcomeChecks:
         plan = self.checks.plans[max(self.checks.plans)]
         barred = [its.slot for its in plan.members if its.slot in self.cluster.excluded]
         is_bound = plan.mesh is not None or plan.nodes <= {slot.node for slot in barred}
-        is_bound = is_bound or self._is_lost_in_memory()  # only this node may have the state
+        is_bound = is_bound or self.is_lost_in_memory()  # only this node may have the state
         is_few = plan.world_size - len(barred) < self.cluster.settings.min_world_size
         return bool(barred) and is_bound and is_few
 
     def _all_copies_are_lost(self) -> bool:
         """Return whether the job has trained, has no copy left, and may not begin again."""
-        is_lost = self._is_lost_in_memory() and self.checks.disk_at_end is None
+        is_lost = self.is_lost_in_memory() and self.checks.disk_at_end is None
         return any(self._stepped) and is_lost and not self._must_begin_again()
 
     def _must_begin_again(self) -> bool:
@@ -246,7 +248,7 @@ class OutcomeChecks:
         is_first = len(self.checks.plans) == 1
         return cluster.settings.config.makes_copies and is_first and is_sure and not has_had_copy
 
-    def _is_lost_in_memory(self) -> bool:
+    def is_lost_in_memory(self) -> bool:
         """Return whether no step has all of its shards. A node that was cut off after the last plan
         may return with its copy, so the job must have waited for it."""
         plans = self.checks.plans
@@ -269,7 +271,7 @@ class OutcomeChecks:
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
             if worker.node not in self.cluster.store.nodes and is_given_up:
                 continue
-            copies += process.copies()
+            copies += self.checks.trusted(process)
         for name in self.cluster.store.nodes:
             host = self.cluster.host_of(name)
             if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):

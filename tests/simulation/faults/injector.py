@@ -491,6 +491,24 @@ class FaultInjector:
 
         self._lasts(fault, end)
 
+    # ------------------------------------------------------------ NaN
+
+    def _slot(self, fault: InjectedFault) -> Slot:
+        host = self._cluster.hosts[fault.node % len(self._cluster.hosts)]
+        return Slot(host.name, fault.slot % host.num_slots)
+
+    def _nan(self, fault: InjectedFault) -> None:
+        self._cluster.numbers.once.add(self._slot(fault))
+
+    def _nandevice(self, fault: InjectedFault) -> None:
+        devices, slot = self._cluster.numbers.devices, self._slot(fault)
+        devices[slot] += 1
+        if fault.duration_s < FOR_EVER_S:
+            self._lasts(fault, lambda: devices.subtract([slot]))
+
+    def _nandata(self, fault: InjectedFault) -> None:
+        self._cluster.numbers.batches.setdefault(max(self._cluster.lineage.steps) + 1, fault.arg)
+
     # ------------------------------------------------------------ starts
 
     def _badstart(self, fault: InjectedFault) -> None:

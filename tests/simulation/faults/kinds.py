@@ -77,6 +77,8 @@ BUG_KINDS = ("deadlock", "bug", "crashbug", "leak", "race")
 all ranks that always comes first on the same node."""
 VARIANTS = {"device": "erratic", "leak": "wear"}
 """A machine whose ranks crash in another way each time, and an error that stays with a process."""
+NAN_KINDS = ("nan", "nandevice", "nandata")
+"""A gradient has a NaN: once, in each step of one slot, or whenever the job makes one step."""
 FOR_EVER_S = 1e6
 
 _TRIGGERED = (
@@ -228,6 +230,8 @@ class Settings:
         reads_rank: the script reads its rank before the train function.
         has_devices: each rank has a device of its own.
         has_one_fault: see `with_bad_machine`.
+        has_nan: see `with_nan`.
+        verify_steps: number of steps between two that are computed twice; 0: there are none.
     """
 
     config: Config
@@ -248,6 +252,8 @@ class Settings:
     reads_rank: bool = False
     has_devices: bool = False
     has_one_fault: bool = False
+    has_nan: bool = False
+    verify_steps: int = 0
     num_sections: int = 0
     ttl_s: float = 10.0
     renew_s: float = 2.0
@@ -317,6 +323,43 @@ def with_bad_machine(seed: int, num_nodes: int) -> tuple[Settings, list[Injected
     kinds = (*MACHINE_KINDS, "standby", "network")
     faults = [one(kinds, [5.0, 40.0, HURT_S]) for _ in range(rng.randint(1, 3))]
     return chosen, sorted([*faults, *draw_all(seed, chosen)], key=lambda fault: fault.at_s)
+
+
+def with_nan(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:
+    """Return a job that meets NaN, and its faults.
+
+    With an even seed, it meets only one device that stays bad, or up to three faults of one other
+    kind. With an odd seed, it meets several kinds, and all the faults of `draw_all`. Some NaN then
+    come just before another fault, so that this one finds a poisoned state.
+    """
+    rng, chosen = Random(f"{seed}/nan"), settings(seed, num_nodes)
+    config = replace(chosen.config, skips_nan=rng.random() < 0.7, max_skips=rng.choice([1, 2, 10]))
+    if not config.makes_copies and rng.random() < 0.7:  # few real jobs have no checkpoint at all
+        config = replace(config, makes_copies=True)
+        chosen = dataclasses.replace(chosen, memory_steps=10, parallel=rng.choice([None, *MESHES]))
+    chosen = dataclasses.replace(chosen, config=config, has_nan=True)
+    chosen = dataclasses.replace(
+        chosen, has_devices=rng.random() < 0.5, verify_steps=rng.choice([0, 0, 0, 40])
+    )
+
+    def one(kind: str, at_s: float, duration_s: float) -> InjectedFault:
+        fault = _one(rng, kind, max(at_s, 1.0), num_nodes, 0.0)
+        return dataclasses.replace(fault, duration_s=duration_s)
+
+    if seed % 2 == 0:
+        kind = rng.choice([*NAN_KINDS, "nandevice", "nandata"])
+        number = 1 if kind == "nandevice" else rng.randint(1, 2 if kind == "nan" else 3)
+        faults = [one(kind, rng.uniform(10.0, 60.0), FOR_EVER_S) for _ in range(number)]
+        chosen = dataclasses.replace(chosen, config=replace(config, replace=True), length=None)
+        chosen = dataclasses.replace(chosen, restart_s=(1.0, 3.0), sloppy=False, has_one_fault=True)
+        return chosen, sorted(faults, key=lambda fault: fault.at_s)
+    faults = draw_all(seed, chosen)
+    times_s = [rng.uniform(10.0, 100.0), *(its.at_s for its in faults if its.kind == "drain")]
+    times_s += [its.at_s for its in rng.sample(faults, min(len(faults), 3))]
+    for at_s in times_s:
+        before_s = rng.uniform(0.0, 8 * chosen.step_s)
+        faults.append(one(rng.choice(NAN_KINDS), at_s - before_s, rng.choice([5.0, 40.0, HURT_S])))
+    return chosen, sorted(faults, key=lambda fault: fault.at_s)
 
 
 def with_stops(seed: int, chosen: Settings) -> Settings:

@@ -25,6 +25,7 @@ from tests.simulation.world.disk import SimulatedDisk
 from tests.simulation.world.generation_model import GenerationModel
 from tests.simulation.world.machines import Machines
 from tests.simulation.world.network import Network
+from tests.simulation.world.numbers import Numbers
 from tests.simulation.world.peers import PING_S
 from tests.simulation.world.processes import Process
 from tests.simulation.world.state_lineage import StateLineage
@@ -145,6 +146,7 @@ class Cluster:
         self._models: dict[int, GenerationModel] = {}
         self.disk = SimulatedDisk(self)
         self.machines = Machines(self)
+        self.numbers = Numbers(self)
         self.checks = Checks(self)
         self.store = SimulatedStore(settings.ttl_s, self._on_change)
         self.hosts = [

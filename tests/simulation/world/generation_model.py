@@ -261,6 +261,8 @@ class GenerationModel:
             return
         if self._some_pause() or self._begin_section():
             return
+        if self._awaits_copy() or self._finds_something():
+            return
         self._stall += 1
         self.num_steps += 1
         if self.num_steps == 1:
@@ -332,6 +334,42 @@ class GenerationModel:
             self._soon(process, cluster.settings.step_s, end)
         return True
 
+    def _awaits_copy(self) -> bool:
+        """Copy the state before a step that was wrong: to memory, or else to disk. Return True if
+        the ranks must first wait for the copy before."""
+        first, cluster = self.ranks[0], self.cluster
+        assert first.live is not None
+        if first.step != self.plan.resume_point.precautions.wrong_step or not first.step:
+            return False
+        if not cluster.settings.memory_steps:
+            is_due = cluster.settings.checkpoint_steps and first.step > (cluster.disk.newest() or 0)
+            if is_due and not first.refuses(first.live):
+                self._write(first, first.live.content)
+        elif self._unsent and self._checkpoint_steps[1] != first.step:
+            self._stepping = False
+            self._try_step()
+            return True
+        else:
+            for _, process in sorted(self.ranks.items()):
+                process.checkpoint_now(self)
+        return False
+
+    def _finds_something(self) -> bool:
+        """Let the ranks leave that have refused a copy, or all if they do not commit the step."""
+        ranks = [process for _, process in sorted(self.ranks.items())]
+        if refusing := [process for process in ranks if process.refused]:
+            for process in refusing:
+                process.leave_with(ErrorInfo("", "", anomaly=process.refused))
+            return True
+        assert ranks[0].live is not None
+        finding = self.cluster.numbers.compute(self.plan, ranks[0].live.content)
+        if finding is not None:
+            for process in ranks:
+                if finding.anomaly is not None:  # it shows only after the optimizer
+                    process.begin_step()
+                self._soon(process, 0.05, lambda its: its.leave_with(finding))
+        return finding is not None
+
     def _some_pause(self) -> bool:
         """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
         asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
@@ -383,16 +421,16 @@ class GenerationModel:
         if not every or process.step % every or self.rank_of(process) != 0:
             return
         assert process.live is not None
-        step, content = process.step, process.live[0]
+        content = process.live.content
+        if not process.refuses(process.live):
+            process.later(self.cluster.rng.uniform(0.3, 3.0), lambda: self._write(process, content))
 
-        def written() -> None:
-            if self.cluster.disk.is_full:
-                return
+    def _write(self, process: Process, content: int) -> None:
+        step = self.cluster.lineage.steps[content]
+        if not self.cluster.disk.is_full:
             self.cluster.disk.write(step, content)
             process.persisted = max(process.persisted or 0, step)
             self._persisted = max(self._persisted or 0, step)
-
-        process.later(self.cluster.rng.uniform(0.3, 3.0), written)
 
     # ------------------------------------------------------------ memory checkpoints of a mesh
 

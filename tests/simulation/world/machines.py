@@ -72,6 +72,8 @@ class Machines:
 
     def fails_in(self, plan: Plan) -> bool:
         """Return whether a node of this plan cannot make a step."""
+        if any(self._cluster.numbers.devices[member.slot] for member in plan.members):
+            return True
         kinds = "mount", "device", "erratic"
         return any(self.broken[kind, node] for kind in kinds for node in plan.nodes)
 

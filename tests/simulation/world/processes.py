@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import (
     NEEDS_RANK,
     ErrorInfo,
@@ -68,6 +69,7 @@ class Process:
         live: the current state; None if there is no complete one.
         prepared: the state after the section for which the process votes.
         dirty: the optimizer has begun, but the step is not committed.
+        refused: what has kept a copy of this generation from becoming a checkpoint.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
         doomed: the process is about to end.
@@ -91,6 +93,7 @@ class Process:
         self.live: SimulatedCopy | None = None
         self.prepared: SimulatedCopy | None = None
         self.dirty = False
+        self.refused: Poison | None = None
         self.leaving = False
         self.aborted = self.paused = -1
         self.stuck = False
@@ -250,7 +253,7 @@ class Process:
         self.later(self.cluster.rng.choice(self.cluster.settings.restart_s), restarted, forced=True)
 
     def _enter(self, plan: Plan) -> None:
-        self._next_plan = self._copying = None
+        self._next_plan = self._copying = self.refused = None
         if self.prepared and (self.step, len(self.prepared.sections)) == plan.resume_point.version:
             self.live = self.prepared
         self.prepared = None
@@ -303,7 +306,9 @@ class Process:
         self.step += 1
         self.progress()
         self.model.persisted(self)
-        self._begin_memory_checkpoint(self.model)
+        every = self.cluster.settings.memory_steps
+        if every and not self.step % every:
+            self._begin_memory_checkpoint(self.model)
         is_first = self._stepped != self.generation
         if is_first or self.step == self.model.plan.resume_point.report_step:
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
@@ -333,6 +338,8 @@ class Process:
         assert self.model is not None
         lengths = (self.cluster.length, self.model.last_step)
         if self.stage == "training" and any(its and self.step >= its for its in lengths):
+            if self._leaves_with_poison():
+                return
             self.stage = "finished"
             event = ev.WorkerFinished(
                 self.worker, self.generation, self.step, self.state_copies(), self.persisted
@@ -394,6 +401,22 @@ class Process:
             return
         if self.dirty and not self.cluster.settings.late_collective:
             return  # it is not in a collective, and notices the failure after the commit
+        if in_collective or not self._leaves_with_poison():
+            self.leave_with(error, in_collective=in_collective)
+
+    def _leaves_with_poison(self) -> bool:
+        """Scan the state because the train function has ended. Return whether it is poisoned."""
+        held = self.copies() if self.stage == "training" else []
+        poison = self.cluster.numbers.poison_in(held[0].content) if held else None
+        if poison is not None:
+            self.leave_with(ErrorInfo("", "", anomaly=poison))
+        return poison is not None
+
+    def leave_with(self, error: ErrorInfo, *, in_collective: bool = False) -> None:
+        """Leave the generation with this error or finding, even after an abort."""
+        assert self.model is not None
+        if error.anomaly is not None:
+            self.cluster.checks.anomaly_checks.on_found(self.model.plan, error.anomaly)
         self._come_out()
         event = ev.WorkerFailed(
             self.worker,
@@ -433,11 +456,20 @@ class Process:
 
     # ------------------------------------------------------------ the memory of the node
 
+    def refuses(self, copy: SimulatedCopy) -> Poison | None:
+        """Scan a copy, and return why it must not become a checkpoint, or None."""
+        poison = self.cluster.numbers.poison_in(copy.content)
+        self.refused = self.refused or poison
+        return poison
+
+    def checkpoint_now(self, model: GenerationModel) -> None:
+        """Copy the committed step to the memory of the node, and wait for the copy."""
+        if self._copying is None and self.live not in self.agent.memory:
+            self._begin_memory_checkpoint(model)
+        self._complete_memory_checkpoint(self._copying)
+
     def _begin_memory_checkpoint(self, model: GenerationModel) -> None:
-        """Let the first rank of each shard on the node begin a checkpoint, if it is time."""
-        every = self.cluster.settings.memory_steps
-        if not every or self.step % every:
-            return
+        """Let the first rank of each shard on the node begin a checkpoint."""
         rank, ranks = model.rank_of(self), model.plan.ranks_on(self.worker.node)
         if not model.plan.mesh and rank == ranks[0]:
             del self.agent.memory[1:]
@@ -451,6 +483,8 @@ class Process:
     def _complete_memory_checkpoint(self, copy: SimulatedCopy | None) -> None:
         if copy is not None and copy == self._copying:
             self._copying = None
+            if self.refuses(copy):
+                return
             self.agent.memory.insert(0, copy)
             self.cluster.has_copied = True
             if self.model is not None and self.model.plan.mesh:
@@ -478,8 +512,8 @@ class Process:
             self.cluster.checks.node_checks.on_frozen_writer(self)
         shards = self._shards_for(order)
 
-        def answer(step: int | None, note: str = "") -> None:
-            self.say(ev.Persisted(self.worker, step, note, order.attempt))
+        def answer(step: int | None, note: str = "", poison: Poison | None = None) -> None:
+            self.say(ev.Persisted(self.worker, step, note, order.attempt, poison))
 
         def publish(content: int) -> None:
             disk.write(order.step, content)
@@ -491,6 +525,8 @@ class Process:
         def done() -> None:
             if len(shards) < len(order.shards):
                 answer(None, "no copy")
+            elif shards and (poison := self.refuses(shards[0])):
+                answer(None, str(poison), poison)
             elif shards and (disk.refuses_last_write() or rng.random() < share_of_errors):
                 answer(None, "disk full")
             else:

@@ -17,12 +17,16 @@ class StateLineage:
 
     The steps that one generation commits in a row are a *stretch*. The base of a node is the node
     from which its stretch began. So the way to the root has only one hop for each generation.
+
+    Attributes:
+        poisoned: the states that are not finite, each with the generation in which this began.
     """
 
     def __init__(self) -> None:
         self.steps = [0]
         self.parents = [-1]
         self.generations = [-1]
+        self.poisoned: dict[int, int] = {}
         self._bases = [-1]
         self._known: dict[tuple[int, int], int] = {}
 
@@ -38,6 +42,8 @@ class StateLineage:
         self.generations.append(generation)
         same = self.generations[before] == generation
         self._bases.append(self._bases[before] if same else before)
+        if before in self.poisoned:
+            self.poisoned[node] = self.poisoned[before]
         return node
 
     def is_ancestor(self, old: int, new: int) -> bool:
