@@ -21,6 +21,7 @@ nav:
       - Run a job: guide/running.md
       - Debug a script: guide/debugging.md
       - Stop, change and continue: guide/starting-again.md
+      - Take back a spike: guide/spikes.md
       - Fewer ranks: guide/fewer-ranks.md
       - Exactness: guide/exactness.md
       - Parallelism: guide/parallel.md

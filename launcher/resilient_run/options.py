@@ -90,6 +90,8 @@ class Options:
     checkpoint_keep_every: int = 0
     checkpoint_copy_to: str = ""
     resume_from: int = 0
+    roll_back: int = 0
+    skip_steps: StepSpans = ()
     verify_every: int = 0
     on_nan: str = "stop"
     memory_checkpoint_every: int | None = None
@@ -113,7 +115,8 @@ class Options:
     @property
     def checkpoints(self) -> CheckpointOptions:
         """The options for the checkpoints on disk. They mean nothing without a directory."""
-        command = repr((self.launch.target, self.launch.arguments, self.resume_from))
+        back = (self.roll_back, self.skip_steps) if self.roll_back else self.resume_from
+        command = repr((self.launch.target, self.launch.arguments, back))
         return CheckpointOptions(
             os.path.abspath(self.checkpoint_dir),
             self.checkpoint_every,
@@ -121,6 +124,9 @@ class Options:
             self.checkpoint_keep_every,
             self.resume_from,
             hashlib.sha256(command.encode()).hexdigest(),
+            self.roll_back,
+            self.skip_steps or (),
+            bool(self.checkpoint_copy_to),
         )
 
     @property
@@ -371,8 +377,8 @@ TABLE = {
            "infinities in the parameters or the optimizer each time, also on other hardware: stop "
            "with the last good step, or skip this step. With ignore, it never looks for them.",
            default="stop"),
-    Option("--max-skips N", JOB, "How often the job may decide to skip steps. The next time, it "
-           "stops.", default=10, minimum=0),
+    Option("--max-skips N", JOB, "How often the job may decide to skip steps, for --on-nan or for "
+           "job.roll_back(). The next time, it stops.", default=10, minimum=0),
     Option("--skip-steps LIST", JOB, "Leave out the batches of these steps, such as 7,20-24.",
            default="", read=_steps),
     Option("--verify-every STEPS", JOB, "The steps between two checks for silent data corruption. "
@@ -409,6 +415,9 @@ TABLE = {
     Option("--resume-from STEP", JOB, "Continue from the checkpoint of this step, and move the "
            "newer ones into a directory of their own. If the job is stopped, the same command "
            "continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
+    Option("--roll-back STEPS", JOB, "Take back this many steps before the newest checkpoint, and "
+           "leave out their batches, or those of --skip-steps. If the job is stopped, the same "
+           "command continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
     Option("--memory-checkpoint-every STEPS", JOB, "The steps between two checkpoints in the "
            "memory of the node, from which the job continues if all ranks die at once. With 0, "
            "there are none. By default they cost about 0.5 % of the time.", minimum=0),
@@ -544,6 +553,8 @@ def _check_checkpoints(args: Namespace) -> None:
 def _check_exclusions(args: Namespace) -> None:
     if args.no_python and args.module:
         raise ConfigError("--no-python and -m exclude each other: give one of them")
+    if args.roll_back and args.resume_from:
+        raise ConfigError("--roll-back and --resume-from exclude each other: give one of them")
     if args.slow_ranks == "replace" and args.replace == "no":
         raise ConfigError("--slow-ranks replace and --replace no exclude each other")
     if args.verify_every and args.replace == "no":

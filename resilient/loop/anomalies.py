@@ -18,6 +18,8 @@ because a gradient scaler, the script or the optimizer may deal with it.
 
 `--verify-every` also finds wrong steps with finite results; see checks/repetition.py. The leader
 treats both kinds alike; see decisions/job/anomalies.py.
+
+Only the user knows what a spike is, and asks for a roll-back; see setup/roll_backs.py.
 """
 
 from __future__ import annotations
@@ -35,9 +37,10 @@ from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.gradients.local import LocalGradients
 from resilient.loop.batch_hooks import BatchHooks
-from resilient.loop.context import ProcessContext
+from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.steps import Steps
-from resilient.protocol.anomalies import describe_steps
+from resilient.protocol.anomalies import Spike, describe_steps
+from resilient.setup.roll_backs import RollBacks
 from resilient.stderr import say
 
 
@@ -59,6 +62,8 @@ class Anomalies:
         self._watch: StepWatch | None = None
         self._must_repeat = False  # the step in progress is computed twice
         self._scanned_step = -1
+        places = context.checkpoints, context.node_directory
+        self._roll_backs = RollBacks(self._protected, *places, generation_context.resume_point)
 
     def attach(self, objects: Mapping[str, Any]) -> None:
         """Add the search to the steps, after these have begun."""
@@ -72,6 +77,27 @@ class Anomalies:
         self._begin_step()
         if skipped and self._generation_context.rank == self._generation_context.generation == 0:
             say(f"this training skips {describe_steps(skipped)}")
+        self._continue_roll_back()
+
+    def _continue_roll_back(self) -> None:
+        """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
+        place, memory = self._generation_context, self._protected.context.memory_checkpoints
+        if self._precautions.spike and memory is not None:
+            memory.give_up_after(place.resume_point.step)
+        reads = place.rank == 0 or self._context.checkpoints is None
+        if reads and not isinstance(self._context.client, NoAgent):
+            self._steps.leave_with(self._roll_backs.unfinished())
+
+    def roll_back(self, num_steps: int, skip: range | None) -> None:
+        """See `Job.roll_back`."""
+        step, skipped = self._steps.step, self._protected.skipped
+        if isinstance(self._context.client, NoAgent):
+            self._roll_backs.refuse(step, "start the script with resilient-run")
+        elif step not in skipped and not self._steps.is_skipped:
+            skip = skip or range(step - num_steps, step + 1)
+            target = max(min(step - num_steps, skip.start), 0)
+            spike = Spike(step, target, ((max(skip.start, 0), skip[-1]),), skipped.steps)
+            self._steps.leave_with(self._roll_backs.ask(spike))
 
     def _begin_step(self) -> None:
         """Keep only the hooks that the next step needs. A healthy step needs none."""

@@ -44,7 +44,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
-from resilient.setup import first_call, first_weights, starts
+from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.state.gather import group_of, make_own_group
 from resilient.state.manifest import Mesh
@@ -309,6 +309,9 @@ class TrainCall:
         self._end_fills(objects, mesh)
         step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
+        roll_backs.check_skips(
+            self.generation_context.resume_point, context.protected.skipped.loaded
+        )
         if context.checkpoints is not None and self.generation_context.rank == 0:
             starts.leave_newer(context.checkpoints, self.generation_context.resume_point)
         if self.generation_context.resume_point.kind is ResumeKind.INITIAL:
@@ -509,6 +512,18 @@ class TrainCall:
         self.steps.end_step(always=True)
         if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
             self.steps.go_on()
+
+    def roll_back(self, num_steps: int, skip: range | None) -> None:
+        self.steps.begin_call()
+        if not self.steps.is_protected:
+            raise ConfigError("job.roll_back() comes after job.protect()")
+        if not isinstance(num_steps, int) or num_steps < 0:
+            raise ConfigError(f"job.roll_back({num_steps!r}): give an int of at least 0")
+        is_range = isinstance(skip, range) and skip.step == 1 and skip.stop > max(skip.start, 0)
+        if skip is not None and not is_range:
+            raise ConfigError(f"job.roll_back(skip={skip!r}): give steps such as range(100, 300)")
+        if not self.is_rehearsal:
+            self.anomalies.roll_back(num_steps, skip)
 
     def log(self, values: dict[str, Any]) -> None:
         self.steps.check()

@@ -51,8 +51,8 @@ def choose_once(
 
 
 def _choose(context: ProcessContext, choose: Callable[[Any], Any], earlier: str) -> str:
-    # With `--resume-from`, the files of the later steps belong to another attempt.
-    goes_back = context.checkpoints is not None and context.checkpoints.chosen_step()
+    # If the start goes back, the files of the later steps belong to another attempt.
+    goes_back = context.checkpoints is not None and context.checkpoints.must_go_back()
     return json.dumps(choose(json.loads(earlier) if earlier and not goes_back else None))
 
 

@@ -297,6 +297,37 @@ class Job:
         """
         self._call.skip()
 
+    def roll_back(self, num_steps: int, skip: range | None = None) -> None:
+        """Take back the last steps, and leave out their batches, for example after a spike.
+
+        One rank is enough. The call ends the train function. The job returns to its newest
+        checkpoint that is at least `num_steps` old and has not trained on `skip`. It repeats the
+        steps from there, so the result does not depend on which checkpoint this is. A job that has
+        reached `--max-skips` ends instead.
+
+        The call does nothing in a skipped step, or if the job skips all of these steps already. If
+        no checkpoint is old enough, it prints a line and returns.
+
+        Args:
+            num_steps: number of steps to go back at least.
+            skip: the steps to skip, which may include future ones. By default, they are
+                `range(job.step - num_steps, job.step + 1)`.
+
+        Raises:
+            ConfigError: `protect` was not called, `num_steps` is negative, or `skip` is empty or
+                has gaps.
+        """
+        self._call.roll_back(num_steps, skip)
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether the job leaves out the batch of the step in progress.
+
+        Such a step runs as usual, but its optimizers get no gradients. A detector of spikes and a
+        running loss should ignore it.
+        """
+        return self._call.steps.is_skipped
+
     def log(self, **values: Any) -> None:
         """Record numbers for the step in progress, such as `loss=0.7`.
 

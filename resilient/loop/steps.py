@@ -378,8 +378,10 @@ class Steps:
             self._move(StepPhase.STEPPING)
         self._context.page.act(Activity.TRAINING)
         generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
+        tells = self._generation_context.resume_point.is_start and not self._generation_context.rank
+        inherited = self._protected.skipped.loaded if tells else ()
         self._context.client.send(
-            ev.WorkerRestored(wire.SELF, generation, self.set_up_s, timeout_s)
+            ev.WorkerRestored(wire.SELF, generation, self.set_up_s, timeout_s, inherited)
         )
 
     def close(self) -> None:

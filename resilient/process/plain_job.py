@@ -65,7 +65,7 @@ class PlainJob:
         self.world_size = self.first_world_size = int(os.environ["WORLD_SIZE"])
         self.device = groups.pick_device(self.local_rank)
         self.step = self.generation = 0
-        self.is_rehearsal = False
+        self.is_rehearsal = self.is_skipped = False
         self._trial, self._is_made, self._num_records = trial, False, 0
         self._epoch, self._max_steps = -1, sys.maxsize
         self._samplers: list[Any] = []
@@ -183,6 +183,9 @@ class PlainJob:
     def skip(self) -> None:
         self._is_made = True
         self.commit()
+
+    def roll_back(self, num_steps: int, skip: range | None = None) -> None:
+        pass
 
     def log(self, **values: Any) -> None:
         pass

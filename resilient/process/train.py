@@ -1065,7 +1065,9 @@ class _Worker:
 
     # ------------------------------------------------------------ checkpoints on disk
 
-    def _find_checkpoint(self, damaged_steps: tuple[int, ...] = ()) -> int | None:
+    def _find_checkpoint(
+        self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
+    ) -> int | None:
         """Return the step of the checkpoint from which the job would continue, and write it to the
         page. This only lists the directory.
 
@@ -1073,7 +1075,9 @@ class _Worker:
             CheckpointUnreadable: the directory cannot be read.
         """
         checkpoints = self._context.checkpoints
-        step = None if checkpoints is None else step_to_resume(checkpoints, damaged_steps)
+        step = (
+            None if checkpoints is None else step_to_resume(checkpoints, damaged_steps, last_step)
+        )
         if step is not None:
             self._client.page.set_persisted(step)
         return step
@@ -1082,7 +1086,8 @@ class _Worker:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
             self._context.protected.context.wait_for_writer(WRITER_WAIT_S)
-            answer = ev.Persisted(wire.SELF, self._find_checkpoint(order.damaged_steps))
+            step = self._find_checkpoint(order.damaged_steps, order.last_step)
+            answer = ev.Persisted(wire.SELF, step)
         except Exception as error:
             answer = ev.Persisted(wire.SELF, None, f"{type(error).__name__}: {error}")
         self._client.send(answer)
@@ -1092,6 +1097,10 @@ class _Worker:
         checkpoints, point = self._context.checkpoints, start.resume_point
         if checkpoints is None:
             return
+        if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
+            self._context.protected.context.wait_for_writer()
+        if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
+            self._client.page.set_persisted(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
             starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.every:

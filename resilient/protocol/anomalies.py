@@ -36,6 +36,10 @@ def has_step(steps: StepSpans, step: int) -> bool:
     return index > 0 and step <= steps[index - 1][1]
 
 
+def has_steps(steps: StepSpans, others: StepSpans) -> bool:
+    return joined_steps(steps, others) == steps
+
+
 def describe_steps(steps: StepSpans) -> str:
     """Return "step 7" or "steps 7,20-24". The option `--skip-steps` takes the same form."""
     text = ",".join(str(first) if first == last else f"{first}-{last}" for first, last in steps)
@@ -102,7 +106,39 @@ class FirstResult(Struct, frozen=True, tag=True):
         return "repeating the step to verify it"
 
 
-Anomaly: TypeAlias = Poison | WrongStep
+class Spike(Struct, frozen=True, tag=True):
+    """The request of a user to return to an older state, and to skip steps from there.
+
+    Attributes:
+        step: the step in which it was made.
+        target: the job returns to a checkpoint with at most this many steps.
+        steps: those to skip. None of them is before the target.
+        earlier: the steps that the training skips already. An older checkpoint may lack them.
+        is_new: the script has just made it, so it counts against `--max-skips`.
+    """
+
+    step: int
+    target: int
+    steps: StepSpans
+    earlier: StepSpans = ()
+    is_new: bool = True
+
+    def joined(self, other: Spike | None) -> Spike:
+        """Return the request that fulfils both."""
+        other = other or self
+        return Spike(
+            max(self.step, other.step),
+            min(self.target, other.target),
+            joined_steps(self.steps, other.steps),
+            joined_steps(self.earlier, other.earlier),
+            self.is_new or other.is_new,
+        )
+
+    def __str__(self) -> str:
+        return f"a roll-back to step {self.target} or before was requested"
+
+
+Anomaly: TypeAlias = Poison | WrongStep | Spike
 
 
 class Precautions(Struct, frozen=True, omit_defaults=True):
@@ -113,9 +149,21 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         wrong_step: the newest `WrongStep`, or -1. The ranks copy the state before it.
         skipped: the steps whose gradients the optimizers do not get.
         first_result: the newest one, unless an anomaly has come since.
+        spike: the request for which this generation returns to an older step.
+        unreachable_step: a roll-back has found no usable checkpoint up to this step, or -1.
+        is_at_limit: the job has reached `--max-skips`, so a further roll-back ends it.
     """
 
     watch_until: int = 0
     wrong_step: int = -1
     skipped: StepSpans = ()
     first_result: FirstResult | None = None
+    spike: Spike | None = None
+    unreachable_step: int = -1
+    is_at_limit: bool = False
+
+    @property
+    def all_skipped(self) -> StepSpans:
+        """The skipped steps, with those of the roll-back in progress."""
+        spike = self.spike
+        return joined_steps(self.skipped, spike.steps, spike.earlier) if spike else self.skipped

@@ -129,12 +129,14 @@ class WorkerRestored(Message, frozen=True):
     set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
     so that the events of the other ranks are equal and can be merged.
     timeout_s: see `WorkerReady`.
+    inherited: the skipped steps in the checkpoint of an earlier start. Only rank 0 reports them.
     """
 
     worker: Worker
     generation: int
     set_up_s: float | None = None
     timeout_s: float = 0.0
+    inherited: StepSpans = ()
 
 
 class WorkerStepped(Message, frozen=True):
@@ -719,10 +721,11 @@ class Persist(Message, frozen=True):
 
 class ScanCheckpoints(Message, frozen=True):
     """Let this waiting worker find the newest step that is complete on disk, and answer with
-    Persisted. The checkpoints of the damaged steps do not count."""
+    Persisted. The checkpoints of the damaged steps do not count, nor those after `last_step`."""
 
     worker: Worker
     damaged_steps: tuple[int, ...] = ()
+    last_step: int | None = None
 
 
 class Close(Message, frozen=True):

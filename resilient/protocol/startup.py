@@ -13,7 +13,12 @@ from pathlib import Path
 
 import msgspec
 
+from resilient.protocol.anomalies import StepSpans
+
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
+GIVEN_UP = ".given-up-after"
+"""A file in the checkpoint directory with the step to which a roll-back has returned. It exists
+until the bucket has given up its newer checkpoints, too."""
 
 
 class CheckpointOptions(msgspec.Struct, frozen=True):
@@ -23,7 +28,9 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
         every: number of steps between two checkpoints. 0: only at the request of the agent.
         keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
         resume_from: the step of `--resume-from`, or 0.
-        command: identifies the script, its arguments and that step.
+        command: identifies the script, its arguments and how far it goes back.
+        roll_back, skip_steps: the number of `--roll-back` or 0, and the steps that it is to skip.
+        has_bucket: the agent copies the checkpoints to object storage.
     """
 
     directory: str
@@ -32,6 +39,9 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     keep_every: int = 0
     resume_from: int = 0
     command: str = ""
+    roll_back: int = 0
+    skip_steps: StepSpans = ()
+    has_bucket: bool = False
 
     @property
     def marker(self) -> Path:
@@ -41,10 +51,18 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
 
     def chosen_step(self) -> int:
         """Return the step to which the job still has to go back, or 0."""
+        return self.resume_from if self.must_go_back() else 0
+
+    @property
+    def goes_back(self) -> bool:
+        return bool(self.resume_from or self.roll_back)
+
+    def must_go_back(self) -> bool:
+        """Return whether `--resume-from` or `--roll-back` has yet to take effect."""
         with suppress(OSError):
-            if self.resume_from and self.marker.is_file():
-                return 0 if self.marker.read_bytes() == self.command.encode() else self.resume_from
-        return self.resume_from
+            if self.goes_back and self.marker.is_file():
+                return self.marker.read_bytes() != self.command.encode()
+        return self.goes_back
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):

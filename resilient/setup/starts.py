@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from pathlib import Path
 
 from resilient.errors import CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
-from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
+from resilient.setup import roll_backs
 from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import INDEX, manifest_name, step_dir, steps_in
 from resilient.stderr import say
@@ -54,29 +56,41 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     Raises:
         CheckpointUnreadable: the directory cannot be changed.
     """
-    is_chosen = bool(options.chosen_step())
-    if is_chosen or point.damaged_steps:
+    is_chosen, spike = bool(options.chosen_step()), point.precautions.spike
+    if is_chosen or spike or point.damaged_steps:
         try:
+            # After a kill between any two of these writes, the next start goes back exactly once.
+            if spike and options.roll_back and options.must_go_back():
+                roll_backs.write_request(options.directory, spike)
+                options.marker.write_text(options.command)
             if newer := [step for step in steps_in(options.directory) if step > point.step]:
                 place = checkpoint_writer.set_aside(options.directory, newer, point.step)
                 say(f"the newer checkpoints (step {_listed(newer)}) are now in {place}")
+            if spike and options.has_bucket:
+                with Path(options.directory, GIVEN_UP).open("a") as file:
+                    file.write(f"{point.step}\n")
             if is_chosen:
+                roll_backs.forget_requests(options.directory)
                 options.marker.write_text(options.command)
         except OSError as error:
             problem = f"the checkpoints after step {point.step} cannot be moved aside: {error}"
             raise CheckpointUnreadable(problem, step=point.step) from None
-    elif point.is_start and options.resume_from:
+    elif point.is_start and options.goes_back and not options.must_go_back():
+        how = (
+            f"{options.roll_back} steps" if options.roll_back else f"to step {options.resume_from}"
+        )
         say(
-            f"this command has gone back to step {options.resume_from} before, so it continues "
+            f"this command has gone back {how} before, so it continues "
             f"from step {point.step}. To go back again, remove {options.marker}"
         )
-    if point.is_start and not options.resume_from:
+    if point.is_start and not options.goes_back:
         _forget_choice(options)
 
 
 def finish(options: CheckpointOptions, last_step: int) -> None:
-    """Let `--resume-from` go back again if the training that it has begun is complete on disk."""
-    if options.resume_from and os.path.isdir(step_dir(options.directory, last_step)):
+    """Let the command go back again if the training that it has begun is complete on disk."""
+    if os.path.isdir(step_dir(options.directory, last_step)):
+        roll_backs.forget_requests(options.directory)
         _forget_choice(options)
 
 

@@ -139,7 +139,7 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        self.skipped.add(resume_point.precautions.skipped)
+        self.skipped.enter(resume_point.precautions.all_skipped)
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         self.memory.stop()
         self.release()

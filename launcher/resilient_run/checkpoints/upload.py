@@ -32,7 +32,7 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.protocol.wire import FROZEN, checkpoint_name
 from resilient.stderr import one_line
 from resilient_run.lifeline import Lifeline
@@ -128,6 +128,8 @@ class CheckpointCopies:
         while not is_last:
             await asyncio.wait([self._ending], timeout=wait_s)
             is_last, step = self._ending.done(), self._newest()
+            if step is not None and _returns(Path(self._checkpoints.directory)):
+                copied = None
             if step in (copied, None) and not is_last:
                 continue
             error = await self._transfer("upload")
@@ -213,6 +215,14 @@ def _on_disk(directory: Path) -> Iterator[tuple[int, Path]]:
             files = _files_of((path / INDEX).read_bytes())
             if all((path / name).stat().st_size == size for name, (size, _) in files.items()):
                 yield step, path
+
+
+def _returns(directory: Path) -> list[int]:
+    """Return the steps to which roll-backs have returned since the last transfer."""
+    try:
+        return [int(word) for word in (directory / GIVEN_UP).read_text().split()]
+    except (OSError, ValueError):
+        return []
 
 
 def _check(path: Path | str, name: str, size: int, checksum: int) -> None:
@@ -337,6 +347,22 @@ class Storage:
                 with suppress(FileNotFoundError):
                     self.fs.rm(path, recursive=is_directory)
 
+    def give_up(self, directory: Path, steps: list[int]) -> None:
+        """Make the uploads incomplete that roll-backs have given up, so that no start uses them.
+
+        Args:
+            steps: the result of `_returns` before the last upload.
+        """
+        if not steps:
+            return
+        kept = {(path / INDEX).read_bytes() for _, path in _on_disk(directory)}
+        for step, copy in self.copies():
+            if step > min(steps) and (index := self.index(copy)) and index not in kept:
+                with suppress(FileNotFoundError):  # another node was faster
+                    self.fs.mv(f"{copy}/{INDEX}", f"{copy}/{INDEX}.given-up")
+        if _returns(directory) == steps:
+            (directory / GIVEN_UP).unlink(missing_ok=True)
+
     def download(self, directory: Path) -> None:
         """Download the newest checkpoint if the disk has only older ones, or none."""
         directory.mkdir(parents=True, exist_ok=True)
@@ -384,12 +410,14 @@ def main(arguments: Sequence[str]) -> None:
         os.nice(10)  # the training comes first
         most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a checkpoint has a file per rank
-        storage = Storage(url, int(keep))
+        storage, returns = Storage(url, int(keep)), _returns(Path(directory))
         if action == "download":
             storage.check_access()
+            storage.give_up(Path(directory), returns)
             storage.download(Path(directory))
         else:
             storage.upload(Path(directory))
+            storage.give_up(Path(directory), returns)  # now the storage has an older checkpoint
         step = next((step for step, copy in storage.copies() if storage.index(copy)), None)
         if step is not None:
             print(f"{_STORED}{step}")

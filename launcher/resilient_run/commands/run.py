@@ -304,7 +304,7 @@ def _make_config(
         node_test_timeout_s=args.node_test_timeout,
         skips_nan=args.on_nan == "skip",
         max_skips=args.max_skips,
-        skipped_steps=args.skip_steps or (),
+        skipped_steps=() if args.roll_back else args.skip_steps or (),  # see `CheckpointOptions`
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         **times,

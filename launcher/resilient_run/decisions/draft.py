@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import joined_steps
 from resilient.protocol.events import Effect
 from resilient.protocol.model import (
     Fault,
@@ -267,6 +268,19 @@ class DecisionDraft:
             self.set_generation(stepped=True)
             self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
             self.why(f"step {step - 1} is committed in this generation")
+            self._end_roll_back()
+
+    def _end_roll_back(self) -> None:
+        """Record the skipped steps of the roll-back with which this generation has begun."""
+        state = self.state
+        if state.roll_back is None or state.plan is None:
+            return
+        spike, planned = state.roll_back.spike, state.plan.resume_point.precautions
+        if spike == planned.spike:
+            skipped = joined_steps(state.precautions.skipped, spike.steps, spike.earlier)
+            self.set(precautions=replace(state.precautions, skipped=skipped))
+            self.set(roll_back=None, num_skips=state.num_skips + spike.is_new)
+            self.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
 
     def know_progress(self, joined: ev.NodeJoined) -> None:
         """Note the newest step that a node knows of. If no other node has reported this step, it

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Precautions
+from resilient.protocol.anomalies import Precautions, Spike
 from resilient.protocol.events import Effect
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -165,6 +165,19 @@ class Roster(Struct, frozen=True):
         return f"Roster({'; '.join(shown)})"
 
 
+class RollBack(Struct, frozen=True):
+    """A roll-back in progress; see job/spikes.py.
+
+    Attributes:
+        resumed_from: the value of `Durable.resumed_from` before it.
+        has_disk: a checkpoint was on disk when it began.
+    """
+
+    spike: Spike
+    resumed_from: tuple[tuple[int, Version], ...]
+    has_disk: bool
+
+
 class Durable(Struct, frozen=True, kw_only=True):
     """The facts about a job that no node could report again. They are published with each plan.
 
@@ -213,8 +226,9 @@ class Durable(Struct, frozen=True, kw_only=True):
         committed_step: the newest step that any worker is known to have committed.
         persisted_step: the newest step that is known to be complete on disk.
         damaged_steps: the checkpoints that were found damaged since the last committed step.
-        doubted_step: the newest checkpoint that a rank could not use; 0 if there was none. Workers
-            and agents still remember it. So up to this step, only a new look at the disk counts.
+        doubted_step: the newest checkpoint that a rank could not use, or that a roll-back may have
+            given up; 0 if there was none. Workers and agents still remember it. So up to this step,
+            only a new look at the disk counts.
         is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
         in_memory: the complete checkpoints in the memory of each node.
         resumed_from: the generation and the version of each resume point so far. All later versions
@@ -225,6 +239,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             and the older ones have made, only the checkpoints count.
         precautions: for the next generation; see job/anomalies.py.
         num_skips: how often the job has decided to skip steps.
+        roll_back: the one in progress. The first committed step after the return resets it.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
@@ -272,6 +287,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     distrusted_generation: int = -1
     precautions: Precautions = Precautions()
     num_skips: int = 0
+    roll_back: RollBack | None = None
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
@@ -557,6 +573,10 @@ class JobState(Durable, frozen=True):
         mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
         return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
 
+    def is_rolled_back(self, step: int) -> bool:
+        """Return whether a checkpoint of this step is too new for the roll-back in progress."""
+        return self.roll_back is not None and step > self.roll_back.spike.target
+
     def is_continued(self, state_copy: StateCopy) -> bool:
         """Return whether the job has continued from the state in this copy.
 
@@ -564,7 +584,8 @@ class JobState(Durable, frozen=True):
         the job has given up, and mixing both would corrupt the parameters. The job also gives up
         each copy that may have an anomaly.
         """
-        if not state_copy.distance and 0 <= state_copy.generation <= self.distrusted_generation:
+        is_suspect = not state_copy.distance or self.is_rolled_back(state_copy.step)
+        if is_suspect and 0 <= state_copy.generation <= self.distrusted_generation:
             return False
         return state_copy.generation >= self.first_generation_of(state_copy.version)
 

@@ -33,7 +33,7 @@ import itertools
 from dataclasses import astuple, dataclass, field, replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import joined_steps
+from resilient.protocol.anomalies import StepSpans, has_steps, joined_steps
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
@@ -42,6 +42,7 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Plan,
+    ResumeKind,
     Slot,
     Worker,
 )
@@ -311,6 +312,8 @@ class Summarizer:
         if isinstance(event, ev.WorkerFailed) and event.error.first_result and self.open is None:
             repetition = self._begin(now_s)
             repetition.step, repetition.is_repetition = event.step, True
+        if isinstance(event, ev.WorkerRestored):
+            self._note_skips(event.inherited, "an earlier start has decided this")
         self._note(event, record)
         self._count_steps(event, now_s)
         for effect in record.effects:
@@ -435,15 +438,20 @@ class Summarizer:
                 self.outcome, self.finish_cause = effect.outcome, effect.root_cause
                 self.reason = effect.reason or record.reason
 
+    def _note_skips(self, steps: StepSpans, reason: str) -> None:
+        """Note those of these skipped steps that have no reason yet."""
+        known = joined_steps(*(its.steps for its in self.skips))
+        if new := tuple(its for its in steps if not has_steps(known, (its,))):
+            self.skips.append(ev.SkipSteps(new, reason))
+
     def _enter(self, plan: Plan, now_s: float) -> None:
         self._note_generation(plan, now_s)
-        known, skipped = (
-            joined_steps(*(its.steps for its in self.skips)),
-            plan.resume_point.precautions.skipped,
-        )
-        if new := tuple(its for its in skipped if joined_steps(known, [its]) != known):
-            reason = "an earlier leader has decided this" if plan.generation else "see its options"
-            self.skips.append(ev.SkipSteps(new, reason))
+        point = plan.resume_point
+        reason = "an earlier leader has decided this" if plan.generation else "see its options"
+        self._note_skips(point.precautions.skipped, reason)
+        if spike := point.precautions.spike:
+            self.doubted_step = max(self.doubted_step, self.persisted_step or 0, spike.step)
+            self.persisted_step = point.step if point.kind is ResumeKind.DISK else None
         if plan.mesh and is_chosen(plan):
             self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
         self.first_step, self.step = None, plan.resume_point.step

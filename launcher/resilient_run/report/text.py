@@ -11,7 +11,7 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.protocol.anomalies import Anomaly, WrongStep
+from resilient.protocol.anomalies import Anomaly, Spike, WrongStep
 from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
 from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import printable
@@ -135,6 +135,8 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
 
 
 def _remedy_for(anomaly: Anomaly) -> str:
+    if isinstance(anomaly, Spike):
+        return "check the code that calls job.roll_back(), and the data, or raise --max-skips"
     if not isinstance(anomaly, WrongStep) or anomaly.was_skipped:
         return "correct the code that writes this value. If it is intended, add --on-nan ignore"
     if anomaly.is_finite:
@@ -222,6 +224,8 @@ def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
     if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
         return "it is not known which rank was wrong"
+    if isinstance(fault.anomaly, Spike):
+        return f"by rank {fault.rank}"
     if fault.anomaly and not (isinstance(fault.anomaly, WrongStep) and fault.anomaly.ranks):
         return "it is not known on which rank this began"
     place = f"on node {fault.worker.node}"

@@ -806,7 +806,9 @@ class WorkerPool:
         """
         if self.plan is None or 0 not in self.plan.ranks_on(self.options.node):
             return None
-        steps = (process.page.read().persisted_step or 0 for process in self.processes.values())
+        # A spare may remember a checkpoint that a roll-back has given up.
+        ranked = (its for w, its in self.processes.items() if self.plan.rank_of(w) is not None)
+        steps = (process.page.read().persisted_step or 0 for process in ranked)
         return max([self._memory.persisted_step, *steps])
 
     @property

@@ -23,17 +23,23 @@ from resilient.state.snapshot import local_of, same_bits
 
 class SkippedSteps(Replicated):
     """The steps that the training leaves out. This is a protected object, so each checkpoint has
-    them. A return to an older step forgets none."""
+    them. After a return to an older step, the leader names those that have been added since.
+
+    Attributes:
+        loaded: those that the restored state had.
+    """
 
     NAME = "job.skipped"
 
     def __init__(self, live: LiveState) -> None:
         self._live = live
         self.steps: StepSpans = ()
+        self.loaded: StepSpans = ()
         self._hidden: list[tuple[Tensor, Tensor | None]] = []
 
-    def add(self, steps: StepSpans) -> None:
-        self.steps = joined_steps(self.steps, steps)
+    def enter(self, steps: StepSpans) -> None:
+        """Begin a generation with the steps of its plan. A roll-back may have been given up."""
+        self.steps, self.loaded = steps, ()
 
     def __contains__(self, step: int) -> bool:
         return has_step(self.steps, step)
@@ -68,4 +74,5 @@ class SkippedSteps(Replicated):
         return {"steps": encode(self.steps)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.add(decode(state["steps"], StepSpans))
+        self.loaded = decode(state["steps"], StepSpans)
+        self.steps = joined_steps(self.steps, self.loaded)

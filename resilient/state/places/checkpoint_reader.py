@@ -45,7 +45,9 @@ from resilient.state.snapshot import Tensors
 # ---------------------------------------------------------------- finding
 
 
-def step_to_resume(options: CheckpointOptions, damaged_steps: Container[int] = ()) -> int | None:
+def step_to_resume(
+    options: CheckpointOptions, damaged_steps: Container[int] = (), last_step: int | None = None
+) -> int | None:
     """Return the step of the checkpoint from which the job would continue, or None.
 
     Raises:
@@ -53,6 +55,7 @@ def step_to_resume(options: CheckpointOptions, damaged_steps: Container[int] = (
     """
     chosen = options.chosen_step()
     steps = (step for step in steps_in(options.directory) if step not in damaged_steps)
+    steps = (step for step in steps if last_step is None or step <= last_step)
     return next((step for step in steps if chosen in (0, step)), None)
 
 

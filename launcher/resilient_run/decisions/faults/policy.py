@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Anomaly, Poison, WrongStep
+from resilient.protocol.anomalies import Poison, Spike, WrongStep
 from resilient.protocol.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
@@ -211,7 +211,7 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
         what = f"the same error came again at step {cause.step}"
         yield key, cause, what, ", so the cause is in the script"
-    if cause.anomaly is not None and (key := anomaly_key(cause)):
+    if isinstance(cause.anomaly, Poison | WrongStep) and (key := anomaly_key(cause)):
         _, what, blame = _symptom_of(cause.anomaly)
         yield key, cause, what, blame
     has_mesh = state.plan is not None and state.plan.mesh is not None
@@ -228,7 +228,7 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
         yield key, crash, what, ", so the cause is in the script, or in a library that it calls"
 
 
-def _symptom_of(anomaly: Anomaly) -> tuple[str, str, str]:
+def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
     """Return the kind of an anomaly, and the two parts of its reason; see `_symptoms`."""
     if isinstance(anomaly, Poison):  # the second time, the ranks have watched the steps before it
         what = f"the state after {anomaly.step} steps was not finite again"
@@ -246,7 +246,9 @@ def _symptom_of(anomaly: Anomaly) -> tuple[str, str, str]:
 
 def anomaly_key(fault: Fault) -> Symptom | None:
     """Return the key in `errors_seen` of the anomaly of this fault, if it has one."""
-    return None if fault.anomaly is None else (fault.step, _symptom_of(fault.anomaly)[0], "")
+    if not isinstance(fault.anomaly, Poison | WrongStep):
+        return None
+    return fault.step, _symptom_of(fault.anomaly)[0], ""
 
 
 def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
@@ -379,6 +381,8 @@ def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
     is_repeating = (
         state.precautions.first_result != state.plan.resume_point.precautions.first_result
     )
+    if cause is not None and isinstance(cause.anomaly, Spike):
+        return before  # `--max-skips` limits the roll-backs
     if state.has_anomaly or is_repeating:
         return before  # each step can be wrong only twice before the job draws a conclusion
     if state.leaving_nodes & state.plan.nodes:

@@ -14,11 +14,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import FirstResult, Poison, WrongStep, joined_steps
+from resilient.protocol.anomalies import FirstResult, Poison, Spike, WrongStep, joined_steps
 from resilient.protocol.model import FaultKind, Outcome, Phase
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
-from resilient_run.decisions.job import machines
+from resilient_run.decisions.job import machines, spikes
 from resilient_run.decisions.job.orders import abort
 
 
@@ -26,7 +26,10 @@ def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     """Let the job return to a checkpoint, and choose the precautions for the steps after it."""
     state, anomaly, worker = draft.state, event.error.anomaly, event.worker
     assert state.plan is not None and anomaly is not None
-    if any(fault.kind is FaultKind.ANOMALY for fault in state.recovery.faults):
+    if isinstance(anomaly, Spike):
+        spikes.note_spike(draft, event, anomaly)
+        return
+    if any(isinstance(fault.anomaly, Poison | WrongStep) for fault in state.recovery.faults):
         return  # many ranks report the same one
     precautions = replace(state.precautions, first_result=None)
     if isinstance(anomaly, Poison):

@@ -386,8 +386,8 @@ def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
         draft.see_on_disk(event.step)
         note_written(draft, event)
         return
-    if event.step in draft.state.damaged_steps:
-        return  # this look began before the damage was found
+    if event.step in draft.state.damaged_steps or draft.state.is_rolled_back(event.step or 0):
+        return  # this look began before the damage was found, or before the roll-back
     draft.see_on_disk(event.step)
     recovery = draft.state.recovery
     if recovery.scan_worker == event.worker and event.note:

@@ -205,6 +205,8 @@ def _is_due(state: JobState, last: _LastStep | None) -> bool:
     that the workers have, which only its writer can find out."""
     if last is None or not state.config.persists or last.whole.step < max(_on_disk(state), 1):
         return False
+    if state.roll_back is not None and state.roll_back.has_disk:
+        return False  # newer checkpoints may be in the way, and the next start has an older one
     is_written = state.ending is not None and state.ending.is_written
     has_section = last.whole.version.num_sections > 0 and not last.whole.distance
     return last.whole.step > _on_disk(state) or (has_section and not is_written)

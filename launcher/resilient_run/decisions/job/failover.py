@@ -119,6 +119,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
             # No remaining rank knows whether the last generation has committed a step. If it has,
             # the earlier faults must not count any more.
             draft.set(deaths={}, errors_seen=frozenset(), damaged_steps=())
+            draft.set(roll_back=None)  # the ranks ask again if it is not complete
             draft.set_generation(stepped=True, commit_status_unknown=True)
     draft.set(unreachable_nodes=_unreachable(state, here, dead))
     if draft.state.unreachable_nodes:  # they may have the newest state, so wait for them anew

@@ -26,7 +26,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import joined_steps
+from resilient.protocol.anomalies import Spike, joined_steps
 from resilient.protocol.model import (
     INSIDE,
     FaultKind,
@@ -54,7 +54,7 @@ from resilient_run.decisions.faults.policy import (
     unreadable_text,
     why_no_start,
 )
-from resilient_run.decisions.job import inspection, machines, records
+from resilient_run.decisions.job import inspection, machines, records, spikes
 from resilient_run.decisions.job.ending import end, end_drain
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
@@ -80,6 +80,7 @@ from resilient_run.decisions.state import (
     GenerationState,
     JobState,
     RecoveryState,
+    RollBack,
     Roster,
     WorkerState,
 )
@@ -130,9 +131,15 @@ class RetestNodes(NamedTuple):
     """Test the nodes, because the job could use those that it has excluded."""
 
 
+class GiveUp(NamedTuple):
+    """Give up this roll-back, because no checkpoint is old enough for it."""
+
+    roll_back: RollBack
+
+
 Action = (
     StartWorkers | KillLate | KeepNodes | Readmit | RetestNodes | ev.ScanCheckpoints | Wait | Plan
-) | (HandOver | Drain | Ending)
+) | (HandOver | GiveUp | Drain | Ending)
 
 
 def notice_shards(draft: DecisionDraft) -> None:
@@ -180,6 +187,9 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
         case HandOver(findings):
             machines.hand_over(draft, findings)
             draft.set(wait=None)
+            advance(draft)
+        case GiveUp(roll_back):
+            spikes.give_up(draft, roll_back)
             advance(draft)
         case RetestNodes():
             draft.set_recovery(needs_test=True)
@@ -435,7 +445,8 @@ def _scan(
             return None
         by_s = now_s + worker_timeout_s(state)
     if is_new:
-        yield ev.ScanCheckpoints(scanner, state.damaged_steps)
+        last_step = state.roll_back.spike.target if state.roll_back else None
+        yield ev.ScanCheckpoints(scanner, state.damaged_steps, last_step)
     return Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
 
 
@@ -485,7 +496,7 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
 
 def _without_resume_point(
     state: JobState, found: Found, is_blind: bool
-) -> KeepNodes | Readmit | Ending | None:
+) -> KeepNodes | Readmit | GiveUp | Ending | None:
     """Return what a job does that has nothing to continue from. None: it begins again.
 
     Args:
@@ -503,7 +514,13 @@ def _without_resume_point(
     suspects = _unproven_suspects(state) if may_begin_again else state.suspects
     if holders := frozenset(filter(state.may_hold, suspects)):
         return Readmit(holders, "it has the last copy of the state")
-    may_begin_again |= _has_no_good_step(state)
+    if state.roll_back is not None:
+        # A request that is repeated before the first step discards nothing.
+        assert state.plan is not None
+        has_begun = state.plan.resume_point.step or state.generation.stepped
+        return GiveUp(state.roll_back) if has_begun else None
+    if not any(isinstance(fault.anomaly, Spike) for fault in state.recovery.faults):
+        may_begin_again |= _has_no_good_step(state)
     return None if may_begin_again else _without_state(state, found.held)
 
 
@@ -628,13 +645,17 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
     """Return the resume point with what the job knows about the origin of its step."""
     first_step = state.resumed_from[0][1].step if state.resumed_from else point.step
     skipped = joined_steps(state.precautions.skipped, state.config.skipped_steps)
+    spike = state.roll_back.spike if state.roll_back else None
+    is_at_limit = state.num_skips + bool(spike and spike.is_new) >= state.config.max_skips
     return replace(
         point,
         is_start=0 < point.step <= first_step,
         damaged_steps=state.damaged_steps,
         report_step=machines.deciding_step(state),
         first_generation=state.first_generation_of(point.version),
-        precautions=replace(state.precautions, skipped=skipped),
+        precautions=replace(
+            state.precautions, skipped=skipped, spike=spike, is_at_limit=is_at_limit
+        ),
     )
 
 

@@ -41,6 +41,7 @@ from resilient_run.decisions.job import (
     recovery,
     script,
     slow_remedies,
+    spikes,
 )
 from resilient_run.decisions.job.orders import (
     abort,
@@ -275,6 +276,7 @@ def _decide(draft: DecisionDraft) -> None:
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
     verdict = anomalies.review(draft, machines.review(draft, verdict))
+    verdict = spikes.review(draft, verdict)
     if verdict.outcome is None:
         draft.why(verdict.reason)
         slow_remedies.replace_node(draft)

@@ -30,6 +30,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--nan-target", type=int, nargs="*", default=[])
     parser.add_argument("--nan-clip", type=int, help="a step whose clipping has a limit of NaN")
     parser.add_argument("--scaler", action="store_true", help="mixed precision, which overflows")
+    parser.add_argument("--spike", nargs="*", default=[], help="RANK,STEP,NUM_STEPS[,FIRST,STOP]")
+    parser.add_argument("--stop-after", type=int)
+    parser.add_argument("--stop-after-skipped", type=int)
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--leave-out", type=int, nargs="*", default=[])
     return parser.parse_args()
@@ -139,6 +142,12 @@ def plain(args: argparse.Namespace) -> None:
     dist.destroy_process_group()
 
 
+def roll_back_if_due(job, args: argparse.Namespace) -> None:
+    for rank, step, num_steps, *skip in (map(int, its.split(",")) for its in args.spike):
+        if (rank, step) == (job.rank, job.step):
+            job.roll_back(num_steps, range(*skip) if skip else None)
+
+
 def train(job, args: argparse.Namespace) -> None:
     training = Training(args, job.device, job.mesh, job.first_world_size)
     loader = job.loader(training.data, BATCH_SIZE)
@@ -148,6 +157,9 @@ def train(job, args: argparse.Namespace) -> None:
         for batch in loader:
             training.backward(epoch, *batch)
             training.end_step()
+            roll_back_if_due(job, args)
+            if job.step == (args.stop_after_skipped if job.is_skipped else args.stop_after):
+                job.stop()
     training.save()
 
 

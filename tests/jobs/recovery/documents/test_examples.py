@@ -8,6 +8,7 @@ import re
 import signal
 import subprocess
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -48,7 +49,7 @@ def test_no_program_is_left_out() -> None:
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
         "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
-        "lightning_trainer", "mesh_demo", "sft_lora", "stream",
+        "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
@@ -188,6 +189,16 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
     assert printed in output, output
     if "train.py" in text:  # the exit code of a shell is only that of its last command
         assert "epoch 2: accuracy" in output, output
+
+
+@pytest.mark.slow
+def test_the_detector_of_the_guide_takes_the_spike_back(launch, tmp_path: Path) -> None:
+    page, script = "docs/guide/spikes.md", ROOT / "examples" / "spike.py"
+    assert textwrap.indent(blocks_of(page, "python")[0], " " * 12) in script.read_text()
+    options = f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=60"
+    run = launch(*options, script=script, arguments=("--steps=205",), num_ranks=1).wait()
+    assert run.code == 0 and blocks_of(page, "text")[0].splitlines()[-1] in run.stderr, run.text()
+    assert "118656 parameters, held-out loss 2." in run.stdout, run.text()
 
 
 def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:

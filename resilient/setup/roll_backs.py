@@ -1,0 +1,170 @@
+"""The part of the ranks in a roll-back. decisions/job/spikes.py has that of the leader.
+
+**A rank writes its request to a file before it reports it.** The report can get lost with the rank,
+and the decision of the leader ends with the job. So each generation reads these files, and repeats
+a request whose steps it does not skip. A file stays until a checkpoint on disk has its steps.
+
+`--roll-back` is such a request, too. Rank 0 makes it when it has restored the newest checkpoint.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
+from resilient.protocol.anomalies import Spike, StepSpans, describe_steps, has_steps
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.startup import CheckpointOptions
+from resilient.state.places.checkpoint_files import read_regular, steps_in
+from resilient.state.protect import Protected
+from resilient.stderr import say
+
+_PREFIX = ".roll-back-"
+_KEEP_MORE = (
+    "To reach N steps back, set --checkpoint-dir, --checkpoint-every E, and --checkpoint-keep to "
+    "at least N / E + 2"
+)
+
+
+def write_request(directory: str, spike: Spike) -> None:
+    """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
+    data = msgspec.json.encode(msgspec.structs.replace(spike, is_new=False))
+    path = Path(directory, f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(unfinished := path.with_suffix(f".{secrets.token_hex(8)}"), "xb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
+    unfinished.replace(path)
+
+
+def forget_requests(directory: str) -> None:
+    with suppress(OSError):
+        for path in Path(directory).glob(f"{_PREFIX}*"):
+            path.unlink()
+
+
+def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
+    """Raise ConfigError if a start is to skip steps on which its checkpoint has trained.
+
+    Args:
+        loaded: the steps that the checkpoint skips.
+    """
+    if not point.is_start or point.kind is not ResumeKind.DISK:
+        return
+    past = ((first, min(last, point.step - 1)) for first, last in point.precautions.skipped)
+    if late := tuple(its for its in past if its[0] <= its[1] and not has_steps(loaded, (its,))):
+        raise ConfigError(
+            f"--skip-steps: the checkpoint of step {point.step} has already trained on "
+            f"{describe_steps(late)}. Add --roll-back {point.step - late[0][0]} to return to an "
+            "older one, or name only later steps"
+        )
+
+
+class RollBacks:
+    """The requests of one rank in one generation.
+
+    Args:
+        node_directory: has the files of a job without checkpoints on disk.
+    """
+
+    def __init__(
+        self,
+        protected: Protected,
+        options: CheckpointOptions | None,
+        node_directory: str,
+        point: ResumePoint,
+    ) -> None:
+        self._protected, self._options, self._point = protected, options, point
+        self._directory = node_directory if options is None else options.directory
+        self._has_refused = False
+
+    def refuse(self, step: int, reason: str) -> None:
+        """Say why the training goes on, but only once: a detector may call in each step."""
+        if not self._has_refused:
+            say(f"the training goes on without the roll-back of step {step}: {reason}")
+        self._has_refused = True
+
+    def ask(self, spike: Spike) -> Spike | None:
+        """Return a request of the script if the rank has to report it."""
+        if has_steps(self._protected.skipped.steps, spike.steps):
+            return None
+        if problem := self._why_unreachable(spike):
+            self.refuse(spike.step, problem)
+            return None
+        if self._directory and not self._point.precautions.is_at_limit:
+            with suppress(OSError):  # the report alone is enough, unless a fault comes now
+                write_request(self._directory, spike)
+        return spike
+
+    def unfinished(self) -> Spike | None:
+        """Return the request that the restored state does not fulfil, and remove obsolete files.
+
+        Raises:
+            ConfigError: no checkpoint is old enough for `--roll-back`.
+            CheckpointUnreadable: the storage has failed.
+        """
+        skipped, found = self._protected.skipped, self._of_option()
+        for path in Path(self._directory).glob(f"{_PREFIX}*.json") if self._directory else ():
+            try:
+                spike = msgspec.json.decode(read_regular(path), type=Spike)
+            except FileNotFoundError:  # another rank of this node has removed it
+                continue
+            except (OSError, msgspec.MsgspecError) as error:
+                problem = f"the request for a roll-back in {path} cannot be read: {error}"
+                raise CheckpointUnreadable(problem, step=self._point.step) from None
+            if has_steps(skipped.steps, spike.steps):
+                is_on_disk = self._point.kind is ResumeKind.DISK
+                is_obsolete = is_on_disk and has_steps(skipped.loaded, spike.steps)
+            elif self._point.step and (problem := self._why_unreachable(spike)):
+                self.refuse(spike.step, problem)
+                is_obsolete = True
+            else:
+                found, is_obsolete = spike.joined(found), False
+            if is_obsolete:
+                with suppress(OSError):
+                    path.unlink()
+        return found
+
+    def _of_option(self) -> Spike | None:
+        options, step = self._options, self._point.step
+        if options is None or not options.roll_back or not options.must_go_back():
+            return None
+        if step and not self._point.is_start:  # the user has removed the marker for the next start
+            return None
+        first = max(step - options.roll_back, 0)
+        steps = options.skip_steps or ((first, step - 1),)
+        spike = Spike(step, min(first, steps[0][0]), steps, self._protected.skipped.steps, False)
+        on_disk = self._usable(steps_in(options.directory))
+        if not on_disk or min(on_disk) > spike.target:
+            found = f"Its steps go from {min(on_disk)} to {step}" if on_disk else "It has none"
+            raise ConfigError(
+                f"--roll-back {options.roll_back}: {options.directory} has no usable checkpoint of "
+                f"step {spike.target} or before. {found}. Go back less far, or remove the option"
+            )
+        return spike
+
+    def _usable(self, steps: list[int]) -> list[int]:
+        return [step for step in steps if step > self._point.precautions.unreachable_step]
+
+    def _why_unreachable(self, spike: Spike) -> str:
+        """Say why the job cannot go back so far; "" if it probably can.
+
+        If the disk has checkpoints, one of them must be old enough. Otherwise the job would give up
+        all of them, and a power cut would lose the whole training.
+        """
+        memory = self._protected.context.memory_checkpoints
+        try:
+            on_disk = steps_in(self._directory) if self._options else []
+        except CheckpointError as error:
+            return str(error)
+        steps = self._usable(on_disk or (memory.steps() if memory else []))
+        if any(step <= spike.target for step in steps):
+            return ""
+        return f"there is no usable checkpoint of step {spike.target} or before. {_KEEP_MORE}"
