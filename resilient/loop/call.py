@@ -515,8 +515,10 @@ class TrainCall:
 
     def roll_back(self, num_steps: int, skip: range | None) -> None:
         self.steps.begin_call()
-        if not self.steps.is_protected:
-            raise ConfigError("job.roll_back() comes after job.protect()")
+        if not self.steps.optimizers:
+            raise ConfigError(
+                "job.roll_back() comes after job.protect(), which needs the optimizer"
+            )
         if not isinstance(num_steps, int) or num_steps < 0:
             raise ConfigError(f"job.roll_back({num_steps!r}): give an int of at least 0")
         is_range = isinstance(skip, range) and skip.step == 1 and skip.stop > max(skip.start, 0)

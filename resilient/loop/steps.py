@@ -309,7 +309,7 @@ class Steps:
         Raises:
             ConfigError: the job must skip steps, but the script updates its parameters itself.
         """
-        if self._generation_context.resume_point.precautions.skipped and not optimizers:
+        if self._generation_context.resume_point.precautions.all_skipped and not optimizers:
             raise ConfigError("the job can skip a step only if job.protect() gets the optimizer")
         self.is_protected, self.optimizers = True, optimizers
         for optimizer in optimizers:

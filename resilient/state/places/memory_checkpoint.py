@@ -709,13 +709,9 @@ class MemoryCheckpoints:
         return next((its for its in found if (its.num_shards, its.sharding_id) == (1, 0)), None)
 
     def give_up_after(self, step: int) -> None:
-        """Forget the steps that a roll-back has given up, or the next copy would replace the good
-        checkpoint. With shards, `keep_best` has chosen the one that stays."""
+        """Forget that a later step is on disk, because a roll-back has set it aside."""
         if self._memory.persisted_step > step:
             self._memory.set_persisted(0)
-        for its in () if self._role.is_sharded else self._memory.checkpoints():
-            if its.step > step and its.slot in self._role.own:
-                self._memory.erase(its.slot)
 
     def steps(self) -> list[int]:
         """Return the steps of the complete checkpoints."""

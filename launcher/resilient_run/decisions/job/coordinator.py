@@ -68,7 +68,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
     holds is on disk.
-12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one.
+12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
+    exception is an anomaly after all its checkpoints, which were only in memory, have been lost.
 13. A node is excluded only after a comparison with other nodes (machines.py).
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).

@@ -102,12 +102,21 @@ def _move_repeated(draft: DecisionDraft, verdict: FaultVerdict, finding: Finding
         # A bad device spoils the first step after any checkpoint. Without a comparison of its own,
         # the batch of this step would get the blame.
         draft.set(exchange=None)
-    is_everywhere = len(slots) == plan.world_size or 1 < plan.num_nodes == len(nodes)
+    is_everywhere = _is_everywhere(state, slots)
     if is_everywhere:
         _take_back_fault(draft)
     if not slots or is_everywhere:
         return verdict
     return _renew(draft, verdict, finding, slots) or _move(draft, verdict, finding, nodes)
+
+
+def _is_everywhere(state: JobState, slots: frozenset[Slot]) -> bool:
+    """Return whether a symptom in these slots has come on all hardware of the generation."""
+    plan = state.plan
+    assert plan is not None
+    if state.has_anomaly and plan.world_size == (plan.mesh[2] if plan.mesh else 1):
+        return False  # one device spoils its whole tensor-parallel group, so nothing was compared
+    return len(slots) == plan.world_size or 1 < plan.num_nodes == len({its.node for its in slots})
 
 
 def _is_alike(one: Finding, other: Finding) -> bool:
