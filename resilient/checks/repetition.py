@@ -23,7 +23,6 @@ from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksum, checksums_of, digest_of
 from resilient.state.gather import gather
 from resilient.state.snapshot import Tensors
-from resilient.stderr import say
 
 
 class _Run(NamedTuple):
@@ -45,24 +44,17 @@ class _Comparison(NamedTuple):
     Attributes:
         checksum: of all its final gradients.
         local, final: the first parameter whose gradient differs from the first run, or "".
-        is_deterministic: see `Repetitions`.
     """
 
     checksum: int
     local: str
     final: str
-    is_deterministic: bool | None
 
 
 class Repetitions:
-    """The repeated steps of one process, in all generations.
-
-    Attributes:
-        is_deterministic: whether this job repeats its steps bit for bit. None: it is not known.
-    """
+    """The repeated steps of one process, in all generations."""
 
     def __init__(self) -> None:
-        self.is_deterministic: bool | None = None
         self._local: dict[str, list[int]] = {}
         self._first_runs: dict[FirstResult | None, _Run] = {}  # it has only the newest one
 
@@ -71,55 +63,35 @@ class Repetitions:
 
     def see_gradient(self, name: str, gradient: Tensor) -> None:
         """Note a gradient of this rank before it is averaged. This waits for the device."""
-        if self.is_deterministic is not False:
-            self._local.setdefault(name, []).append(checksum(gradient))
+        self._local.setdefault(name, []).append(checksum(gradient))
 
     def compare(
         self, step: int, gradients: Tensors, context: GenerationContext
     ) -> FirstResult | WrongStep | None:
         """Return why the ranks must leave the generation, or None if they may go on. Collective."""
-        precautions = context.resume_point.precautions
-        first, run = (
-            precautions.first_result,
-            _Run(context.rank, self._local, checksums_of(gradients)),
-        )
-        reports = self._exchange(run, self._first_runs.get(first, run), context)
-        result = FirstResult(
-            step, context.sizes, digest_of(encode([it.checksum for it in reports]))
-        )
-        if self.is_deterministic is False:
+        first = context.resume_point.precautions.first_result
+        run = _Run(context.rank, self._local, checksums_of(gradients))
+        reports = _exchange(run, self._first_runs.get(first, run), context)
+        of_all = digest_of(encode([its.checksum for its in reports]))
+        if (result := FirstResult(step, context.sizes, of_all)) == first:
             return None
         if first is None or (first.step, first.mesh) != (step, context.sizes):
             self._first_runs = {result: run}
             return result
-        if result == first:
-            self.is_deterministic = True
-            return None
         wrong = {rank: its.local for rank, its in enumerate(reports) if its.local}
         wrong = wrong or {rank: its.final for rank, its in enumerate(reports) if its.final}
         tensor = f"the gradient of {wrong[min(wrong)]}" if wrong else "a gradient"
-        is_always_wrong = self.is_deterministic is None and precautions.wrong_step == step
-        if not is_always_wrong or len(wrong) < context.world_size:
-            return WrongStep(step, spans(from_ranks(wrong)), tensor, is_finite=True)
-        self.is_deterministic = False
-        if context.rank == 0:
-            say(
-                f"--verify-every repeats no more steps, so it cannot find a wrong gradient: "
-                f"{tensor} has other bits each time, on every rank. Call "
-                "torch.use_deterministic_algorithms(True) at the top of the script"
-            )
-        return None
+        return WrongStep(step, spans(from_ranks(wrong)), tensor, is_finite=True)
 
-    def _exchange(self, run: _Run, first: _Run, context: GenerationContext) -> list[_Comparison]:
-        """Return the comparison of each rank, and learn what older processes know."""
-        first = first if first.rank == run.rank else run
-        names = _first_difference(run.local, first.local), _first_difference(run.final, first.final)
-        reports = [_Comparison(digest_of(encode(run.final)), *names, self.is_deterministic)]
-        if context.has_peers:
-            reports = [decode(data, _Comparison) for data in gather(encode(reports[0]), None)]
-        known = (its.is_deterministic for its in reports if its.is_deterministic is not None)
-        self.is_deterministic = next(known, None)
-        return reports
+
+def _exchange(run: _Run, first: _Run, context: GenerationContext) -> list[_Comparison]:
+    """Return the comparison of each rank. Collective."""
+    first = first if first.rank == run.rank else run
+    names = _first_difference(run.local, first.local), _first_difference(run.final, first.final)
+    own = _Comparison(digest_of(encode(run.final)), *names)
+    if not context.has_peers:
+        return [own]
+    return [decode(data, _Comparison) for data in gather(encode(own), None)]
 
 
 def _first_difference(one: Mapping[str, object], other: Mapping[str, object]) -> str:

@@ -19,8 +19,8 @@ from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.protocol.anomalies import Poison, WrongStep
 from resilient.state.encoding import decode, encode
-from resilient.state.finite import is_finite
-from resilient.state.gather import gather
+from resilient.state.finite import FINITE, INFINITE, grade_of
+from resilient.state.gather import gather, is_equal_on_all_ranks
 from resilient.torch_private.tensors import submodules, tree_leaves
 
 
@@ -50,14 +50,13 @@ class StepWatch:
     def _see_output(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
         if torch.compiler.is_compiling() or self._seen.first or not torch.is_grad_enabled():
             return
-        if not is_capturing(self._device) and not is_finite(*tree_leaves(output)):
-            # A further input is often a mask, which has infinities on purpose.
-            side = "output" if is_finite(*inputs[:1]) else "input"
+        if not is_capturing(self._device) and grade_of(*tree_leaves(output)) >= INFINITE:
+            side = "output" if grade_of(*inputs[:1]) == FINITE else "input"
             self._note(f"the {side} of {self._names.get(id(module), type(module).__name__)}")
 
     def see_gradient(self, name: str, gradient: Tensor) -> None:
         """Look at a gradient of this rank before it is averaged."""
-        if not self._seen.in_gradient and not is_finite(gradient):
+        if not self._seen.in_gradient and grade_of(gradient) != FINITE:
             if not self._seen.first:
                 self._note(f"the gradient of {name}")
             self._seen = self._seen._replace(in_gradient=True)
@@ -74,7 +73,7 @@ class StepWatch:
         """Return the step if it has left poison on any rank, and begin the next one. Collective."""
         seen = [self._seen._replace(in_state=poison.tensor if poison else "")]
         self._seen = Sighting()
-        if self._context.has_peers:
+        if self._context.has_peers and (not is_equal_on_all_ranks(int(bool(poison))) or poison):
             seen = [decode(data, Sighting) for data in gather(encode(seen[0]), None)]
         is_wrong = any(its.in_state for its in seen)
         return find_origin(step, seen, self._context.sizes) if is_wrong else None

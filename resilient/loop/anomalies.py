@@ -35,6 +35,7 @@ from torch.optim import Optimizer
 from resilient.checks.watch import StepWatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
 from resilient.gradients.local import LocalGradients
 from resilient.loop.batch_hooks import BatchHooks
 from resilient.loop.context import NoAgent, ProcessContext
@@ -60,6 +61,7 @@ class Anomalies:
         self._modules: dict[str, nn.Module] = {}
         self._gradients: LocalGradients | None = None
         self._watch: StepWatch | None = None
+        self._repeat_every = 0
         self._must_repeat = False  # the step in progress is computed twice
         self._scanned_step = -1
         places = context.checkpoints, context.node_directory
@@ -69,6 +71,8 @@ class Anomalies:
         """Add the search to the steps, after these have begun."""
         steps, skipped = self._steps, self._protected.skipped.steps
         self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        self._refuse_poisoned_start()
+        self._repeat_every = self._interval_of_repetitions()
         steps.finite_checks.append(self._check_finite)
         steps.before_optimizer.append(self._compare_gradients)
         steps.before_commit.append(self._end_step)
@@ -78,6 +82,31 @@ class Anomalies:
         if skipped and self._generation_context.rank == self._generation_context.generation == 0:
             say(f"this training skips {describe_steps(skipped)}")
         self._continue_roll_back()
+
+    def _refuse_poisoned_start(self) -> None:
+        if (poison := self._protected.poison.at_start) is None:
+            return
+        problem = "before the first step: initialise it or load other weights"
+        if poison.step:
+            problem = f"in the checkpoint of step {poison.step}: choose another with --resume-from"
+        error = ConfigError(f"{poison.tensor} has a NaN {problem}, or pass --on-nan ignore")
+        self._steps.leave_with(error)
+
+    def _interval_of_repetitions(self) -> int:
+        """Return how often a step is computed twice, or 0 if two runs may rightly differ.
+
+        Raises:
+            ConfigError: `--verify-every` could find nothing, because there are no replicas either.
+        """
+        every, place = self._protected.context.verify_every, self._generation_context
+        if not every or self._device.type == "cpu" or torch.are_deterministic_algorithms_enabled():
+            return every
+        advice = "call torch.use_deterministic_algorithms(True) before job.protect()"
+        if self._protected.live.placement.sharding_id:
+            raise ConfigError(f"with shards, --verify-every needs deterministic kernels: {advice}")
+        if place.rank == place.generation == 0:
+            say(f"--verify-every only compares the replicas. To find wrong gradients, {advice}")
+        return 0
 
     def _continue_roll_back(self) -> None:
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
@@ -101,7 +130,7 @@ class Anomalies:
 
     def _begin_step(self) -> None:
         """Keep only the hooks that the next step needs. A healthy step needs none."""
-        step, every = self._context.step, self._protected.context.verify_every
+        step, every = self._context.step, self._repeat_every
         first = self._precautions.first_result
         is_verified = first is not None and step < first.step
         self._must_repeat = bool(every) and (step + 1) % every == 0 and not is_verified
@@ -165,6 +194,8 @@ class Anomalies:
             self._end_step()
         if (step := steps.step + steps.is_made) != self._scanned_step:
             steps.leave_with(self._protected.poison.in_objects(step))
+            if self._protected.live.placement.num_shards > 1:
+                steps.votes.wait_for_all()  # no rank may save its shard if another one is poisoned
             self._scanned_step = step
 
     def finish(self) -> None:

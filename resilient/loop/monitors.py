@@ -180,8 +180,8 @@ class Monitors:
             return
         self._compare_tensors(verifier)
         is_first, verifier.last_due_step = verifier.last_due_step is None, step
-        self._checkpoint_on_disk()
         if step and step % verifier.every == 0:
+            self._checkpoint_on_disk()
             self._protected.memory.checkpoint_now()
         elif is_first:  # this reserves the memory
             self._protected.memory.checkpoint()

@@ -616,7 +616,8 @@ class Steps:
         if self.rounds is not None:
             self.rounds.refuse_within("job.section()")
         self.end_step()
-        self.check_finite()  # the section may save the model
+        if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
+            self.check_finite()  # the section may save the model
         # The code before and after the batches runs again after a fault, with its sections.
         with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
             yield

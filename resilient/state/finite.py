@@ -1,4 +1,4 @@
-"""Finds NaN and infinities in tensors, in one pass over them and without temporary copies."""
+"""Finds NaN and infinities in tensors, without a copy of a dense tensor."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from resilient.state.snapshot import ToHost
 from resilient.torch_private.interception import plain_storage, unobserved
 from resilient.torch_private.tensors import local_tensor
 
-FINITE, INFINITE, NAN = range(3)
-"""The *grade* of a tensor is that of its worst element."""
+FINITE, MINUS_INFINITE, INFINITE, NAN = range(4)
+"""The *grade* of a tensor is that of its worst element. A mask has only negative infinities."""
 
 
 class Scan:
@@ -56,7 +56,7 @@ class Scan:
         self.read_host()
         self._to_host.wait()
         found = {
-            name: NAN if math.isnan(high) else INFINITE
+            name: NAN if math.isnan(high) else INFINITE if high == math.inf else MINUS_INFINITE
             for names, extremes in self._extremes
             for name, (low, high) in zip(names, extremes.tolist(), strict=True)
             if not (math.isfinite(low) and math.isfinite(high))
@@ -64,9 +64,10 @@ class Scan:
         return {name: found[name] for name in self._names if name in found}
 
 
-def is_finite(*values: Any) -> bool:
-    """Return whether a `Scan` of these values finds nothing. This waits for their devices."""
-    return not Scan({str(index): its for index, its in enumerate(values)}).grades()
+def grade_of(*values: Any) -> int:
+    """Return the worst grade in a `Scan` of these values. This waits for their devices."""
+    grades = Scan({str(index): its for index, its in enumerate(values)}).grades()
+    return max(grades.values(), default=FINITE)
 
 
 def _numbers_in(value: Any) -> Tensor | None:
@@ -86,4 +87,6 @@ def _numbers_in(value: Any) -> Tensor | None:
 
 def _extremes_of(tensors: Mapping[str, Tensor]) -> Tensor:
     """Return the minimum and the maximum of each tensor, with the shape (len(tensors), 2)."""
-    return torch.stack([end for its in tensors.values() for end in its.aminmax()]).view(-1, 2)
+    # `aminmax` needs only one pass, but would copy a tensor with other strides.
+    pairs = (t.aminmax() if t.is_contiguous() else (t.amin(), t.amax()) for t in tensors.values())
+    return torch.stack([end for pair in pairs for end in pair]).view(-1, 2)

@@ -450,6 +450,7 @@ class Summarizer:
         reason = "an earlier leader has decided this" if plan.generation else "see its options"
         self._note_skips(point.precautions.skipped, reason)
         if spike := point.precautions.spike:
+            self.resumed_step = min(self.resumed_step, point.step)
             self.doubted_step = max(self.doubted_step, self.persisted_step or 0, spike.step)
             self.persisted_step = point.step if point.kind is ResumeKind.DISK else None
         if plan.mesh and is_chosen(plan):

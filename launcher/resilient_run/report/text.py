@@ -141,8 +141,8 @@ def _remedy_for(anomaly: Anomaly) -> str:
         return "correct the code that writes this value. If it is intended, add --on-nan ignore"
     if anomaly.is_finite:
         return (
-            "test the devices with `dcgmi diag -r 3`, and check that the script calls "
-            "torch.use_deterministic_algorithms(True)"
+            "test the devices with `dcgmi diag -r 3`, and run `resilient check` to see whether "
+            "the script can repeat a step bit for bit"
         )
     return (
         f"correct the data or the model, or leave this batch out with --skip-steps {anomaly.step}. "

@@ -1,7 +1,7 @@
 """Keeps a poisoned state out of all checkpoints.
 
-A state is *poisoned* if a parameter or a tensor of an optimizer has a NaN or an infinity that it
-did not have from the start. Buffers and small values do not count. They often have such values on
+A state is *poisoned* if a parameter or a tensor of an optimizer has a NaN, or an infinity if it
+had none at the start. Buffers and small values do not count. They often have such values on
 purpose, as masks, observers and best losses do. A batch that the script skips also writes to them.
 
 **Each copy is scanned before it counts as a checkpoint,** in memory or on disk. The next node and
@@ -11,12 +11,12 @@ ranks train can be poisoned. loop/anomalies.py tells what the job does then.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from resilient.protocol.anomalies import Poison
 from resilient.state.encoding import decode, encode
-from resilient.state.finite import FINITE, INFINITE, Scan
+from resilient.state.finite import NAN, Scan
 from resilient.state.gather import gather_distinct
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
@@ -29,7 +29,8 @@ class PoisonCheck(Replicated):
 
     Attributes:
         is_on: False: no state counts as poisoned.
-        accepted: the grade of each tensor that was not finite from the start.
+        accepted: the names of the tensors that had infinities from the start.
+        at_start: a NaN in the state with which this start of the job begins.
         refused: what has kept a copy of this generation from becoming a checkpoint. The thread
             that makes the copy sets it.
     """
@@ -38,30 +39,25 @@ class PoisonCheck(Replicated):
 
     def __init__(self, context: RankContext, live: LiveState, *, is_on: bool) -> None:
         self._context, self._live, self.is_on = context, live, is_on
-        self.accepted: dict[str, int] = {}
+        self.accepted: set[str] = set()
         self.refused: Poison | None = None
-        self._has_begun = False
+        self.at_start: Poison | None = None
 
     def begin(self) -> None:
-        """Accept the restored state as it is, if this start has made no step yet. Collective."""
+        """Accept the restored infinities, if this start has made no step yet. Collective."""
         point, committed = self._context.resume_point, self._live.committed
-        self.refused = None
+        self.refused = self.at_start = None
         if self.is_on and committed is not None and (point.is_start or not point.step):
-            # A model outside of the train function keeps its poison if the job begins again.
-            if not self._has_begun:
-                self._accept(Scan(committed.tensors()).grades())
+            self.accepted.update(grades := Scan(committed.tensors()).grades())
+            self.at_start = _first(point.step, grades, self.accepted)
             self.share()
             committed.snapshot.metadata.objects[self.NAME] = self.state_dict()
-        self._has_begun = True
 
     def share(self) -> None:
         """Accept what any rank has accepted, because its shard may come to this one. Collective."""
         if self.is_on and (group := self._context.peers()) is not None:
-            for data in set(gather_distinct([encode(self.accepted)], group)[0]):
-                self._accept(decode(data, dict[str, int]))
-
-    def _accept(self, grades: Mapping[str, int]) -> None:
-        self.accepted = dict(sorted([*self.accepted.items(), *grades.items()]))  # the worst stays
+            for data in set(gather_distinct([encode(sorted(self.accepted))], group)[0]):
+                self.accepted.update(decode(data, list[str]))
 
     def in_objects(self, step: int) -> Poison | None:
         """Return the poison that the protected objects have now. This waits for the device."""
@@ -71,7 +67,7 @@ class PoisonCheck(Replicated):
         now = registry.read_tensors()
         grades = Scan(now.parameters | now.states).grades()
         if not committed.step:  # the state of an optimizer has its start in the first step
-            self._accept(dict.fromkeys(grades.keys() - committed.tensors().keys(), INFINITE))
+            self.accepted |= grades.keys() - committed.tensors().keys()
         return _first(step, grades, self.accepted)
 
     def in_committed(self) -> Poison | None:
@@ -86,10 +82,10 @@ class PoisonCheck(Replicated):
         return CopyCheck(self, part if self.is_on else part._replace(tensors={}))
 
     def state_dict(self) -> dict[str, Any]:
-        return dict(self.accepted)
+        return dict.fromkeys(sorted(self.accepted), True)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._accept(state)
+        self.accepted.update(state)
 
 
 class CopyCheck(Scan):
@@ -108,6 +104,6 @@ class CopyCheck(Scan):
         return poison
 
 
-def _first(step: int, grades: Mapping[str, int], accepted: Mapping[str, int]) -> Poison | None:
-    worse = (name for name, grade in grades.items() if grade > accepted.get(name, FINITE))
+def _first(step: int, grades: Mapping[str, int], accepted: Container[str]) -> Poison | None:
+    worse = (name for name, grade in grades.items() if grade == NAN or name not in accepted)
     return next((Poison(step, name) for name in worse), None)

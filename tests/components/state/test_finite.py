@@ -12,7 +12,7 @@ from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory import NodeMemory
 from resilient.state import finite
-from resilient.state.finite import INFINITE, NAN, Scan, is_finite
+from resilient.state.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.state.places.checkpoint_files import steps_in
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
@@ -32,15 +32,17 @@ def test_a_scan_sees_every_element_and_does_not_overflow(dtype):
             "half": torch.ones(1).half(),
             "sparse": tensors["nan"].to_sparse(),
         }
-        expected = {"nan": NAN, "inf": INFINITE, "-inf": INFINITE, "sparse": NAN}
+        expected = {"nan": NAN, "inf": INFINITE, "-inf": MINUS_INFINITE, "sparse": NAN}
         assert Scan(tensors).grades() == expected
+        assert Scan({name: its.t() for name, its in tensors.items()}).grades() == expected
 
 
 def test_values_without_numbers_count_as_finite():
     freed = torch.ones(3)
     freed.untyped_storage().resize_(0)
     others = torch.empty(0), torch.ones(2, device="meta"), torch.arange(3), None, freed
-    assert is_finite(*others, nn.UninitializedParameter(), torch.ones(2).to(torch.float8_e5m2))
+    others += nn.UninitializedParameter(), torch.ones(2).to(torch.float8_e5m2)
+    assert grade_of(*others) == FINITE
 
 
 class Masked:

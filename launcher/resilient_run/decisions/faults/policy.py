@@ -240,7 +240,7 @@ def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
             what,
             ", so a device computes wrongly, or a kernel is not deterministic",
         )
-    what = f"the state was not finite again after step {anomaly.step}"
+    what = f"the result of step {anomaly.step} was not finite again"
     return "not finite", what, ", so the cause is in its batch or in the model"
 
 

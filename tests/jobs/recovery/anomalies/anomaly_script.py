@@ -33,6 +33,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--spike", nargs="*", default=[], help="RANK,STEP,NUM_STEPS[,FIRST,STOP]")
     parser.add_argument("--stop-after", type=int)
     parser.add_argument("--stop-after-skipped", type=int)
+    parser.add_argument("--any-kernels", action="store_true", help="also those that vary")
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--leave-out", type=int, nargs="*", default=[])
     return parser.parse_args()
@@ -57,6 +58,8 @@ class Training:
     ) -> None:
         self.args, self.device, self.schedule = args, device, None
         torch.manual_seed(0)
+        os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
+        torch.use_deterministic_algorithms(device.type != "cpu" and not args.any_kernels)
         size = STEPS_PER_EPOCH * BATCH_SIZE * num_replicas
         self.data = TensorDataset(torch.randn(size, 6), torch.rand(size, 4), torch.arange(size))
         layers = nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 16), Masked()

@@ -45,6 +45,7 @@ def test_the_files_of_a_framework_end_with_the_last_good_step(launch, name, argu
     assert max(int(its.rpartition("-")[2]) for its in names) == 18, run.text()
 
 
+@pytest.mark.cpu_only  # these scripts do not ask for deterministic kernels
 @pytest.mark.parametrize("name", ["accelerate", "lightning"])
 def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name):
     faults = ["--inject=nan-gradient:rank=1,step=5", "--inject=wrong-gradient:rank=0,step=15"]

@@ -130,13 +130,18 @@ LOOP = """
 import sys, torch, resilient
 from torch.distributed.fsdp import fully_shard
 
+torch.manual_seed(0)
+outside = torch.nn.Linear(2, 2)
+
 @resilient.train
 def main(job):
     torch.manual_seed(0)
-    net = torch.nn.Linear(2, 2).to(job.device)
+    net = (outside if "outside" in sys.argv else torch.nn.Linear(2, 2)).to(job.device)
     is_sharded = "sharded" in sys.argv
     model = fully_shard(net) if is_sharded else torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    if "saves" in sys.argv:
+        job.every(1, lambda: print(f"{job.step}\\n", end="", flush=True))
     job.protect(model=model, optimizer=optimizer)
     while job.step < 15:
         loss = model(torch.randn(2, device=job.device)).square().sum()
@@ -146,6 +151,8 @@ def main(job):
             optimizer.param_groups[0]["lr"] = torch.inf
         optimizer.step()
         optimizer.zero_grad()
+        if "saves" in sys.argv and (job.rank, job.step) == (1, 5):
+            net.bias.data.to_local().fill_(torch.nan)
         if "stops" in sys.argv and job.step == 10:
             job.stop()
         job.commit()
@@ -178,6 +185,26 @@ def test_a_stop_writes_no_poison_that_nobody_has_noticed(loop, tmp_path, layout)
     assert "step 11 is given up, because model." in run.stderr, run.text()
     run, expected = loop(layout, disk), loop(layout)
     assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
+
+
+@slow
+def test_no_rank_saves_its_shard_if_another_one_is_poisoned(loop):
+    run = loop("sharded saves")
+    assert run.code == 1 and max(map(int, run.stdout.split())) == 5, run.text()
+
+
+@slow
+def test_a_model_outside_of_the_train_function_loses_its_poison_at_step_0(loop):
+    run, expected = loop("outside", "--inject=nan-gradient:rank=0,step=1"), loop("outside")
+    assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != [], run.text()
+
+
+@slow
+def test_a_start_refuses_a_checkpoint_with_nan(loop, tmp_path):
+    disk = f"--checkpoint-dir={tmp_path / 'c'}"
+    assert loop("stops", disk, "--on-nan=ignore", *NAN_IN_STEP_9).code == 75
+    run = loop("", disk)
+    assert run.code == 2 and "has a NaN in the checkpoint of step 11" in run.stderr, run.text()
 
 
 @slow

@@ -39,12 +39,14 @@ def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
     assert excluded == {first.members[1].slot.node}, run.text()
 
 
-def test_kernels_that_are_not_deterministic_end_only_the_repetitions(launcher):
-    run = run_job(launcher, "--verify-every=6 --inject=wrong-device")
-    assert run.code == 0 and run.stderr.count("repeats no more steps") == 1, run.text()
-    assert [plan.resume_point.step for plan in run.plans()] == [0, 5, 0, 5], run.text()
+@pytest.mark.gpu
+def test_a_gpu_repeats_no_step_without_deterministic_kernels(launcher):
+    run = run_job(launcher, "--verify-every=6", "--any-kernels")
+    assert (run.code, run.generations) == (0, 1) and "only compares" in run.stderr, run.text()
+    run = run_job(launcher, "--verify-every=6", "--any-kernels --layout=fsdp")
+    assert run.code == 2 and "needs deterministic kernels" in run.stderr, run.text()
 
 
-def test_a_job_that_was_deterministic_does_not_go_on_with_wrong_gradients(launcher):
-    run = run_job(launcher, "--verify-every=6 --inject=wrong-device:step=8", num_ranks=1)
+def test_a_job_without_other_hardware_does_not_go_on_with_wrong_gradients(launcher):
+    run = run_job(launcher, "--verify-every=6 --inject=wrong-device", num_ranks=1)
     assert run.code == 1 and "dcgmi diag" in run.stderr, run.text()
