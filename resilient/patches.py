@@ -46,7 +46,7 @@ def patch(owner: Any, name: str, wrap: Wrap, *, until: ExitStack | None = None) 
         setattr(owner, name, wrap(below))
         return below
     switch = _switches.setdefault((id(owner), name), _Switch(owner))
-    own = vars(owner).get(name)  # unlike `below`, this is not bound, and is not inherited
+    own = _own_value(owner, name)
     stand_in, made = switch.stand_in_for(below), {id(below): wrap(below)}
     setattr(owner, name, stand_in)
     switch.wrap, switch.made = wrap, made
@@ -55,10 +55,15 @@ def patch(owner: Any, name: str, wrap: Wrap, *, until: ExitStack | None = None) 
     def end() -> None:
         if switch.made is made:
             switch.wrap, switch.made = None, {}
-        if vars(owner).get(name) is stand_in:
+        if _own_value(owner, name) is stand_in:
             delattr(owner, name) if own is None else setattr(owner, name, own)
 
     return below
+
+
+def _own_value(owner: Any, name: str) -> Any:
+    """Return an attribute without binding it, or None if it is inherited."""
+    return vars(owner).get(name) if hasattr(owner, "__dict__") else getattr(owner, name)
 
 
 def around(function: Callable[..., Any]) -> Wrap:

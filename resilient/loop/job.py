@@ -323,9 +323,10 @@ class Job:
     def is_skipped(self) -> bool:
         """Whether the job leaves out the batch of the step in progress.
 
-        Such a step runs as usual, but its optimizers get no gradients. A detector of spikes and a
-        running loss should ignore it.
+        Such a step runs as usual, but its optimizers change nothing. A detector of spikes and a
+        running loss should ignore it. To save its time, call `skip` and then `continue`.
         """
+        self._call.steps.has_asked_for_skip = True
         return self._call.steps.is_skipped
 
     def log(self, **values: Any) -> None:

@@ -75,10 +75,14 @@ from resilient.protocol.anomalies import Anomaly, FirstResult
 from resilient.protocol.model import Mismatch
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
+from resilient.torch_private.tensors import update_cell_of
 
 MAX_UNCOMMITTED = 300
 """Number of optimizer steps that are allowed before the first commit, or after the batches of an
 epoch. In reinforcement learning, many optimizer steps can belong to one commit."""
+
+MAX_BATCHES_IN_STEP = 300
+"""A step with this many batches may never end, so the job looks for a reason."""
 
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
@@ -148,6 +152,7 @@ class Steps:
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
             before any backward pass.
+        has_asked_for_skip: the script has read `job.is_skipped` since it got its newest batch.
         finding: why this rank leaves the generation by itself; see `leave_with`.
         finite_checks: the functions behind `check_finite`; see anomalies.py.
         optimizers: the protected optimizers.
@@ -171,6 +176,7 @@ class Steps:
         self.is_protected = self.has_loaders = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
+        self.has_asked_for_skip = False
         self.finding: OwnFinding | None = None
         self.finite_checks: list[Callable[[], None]] = []
         self.optimizers: Sequence[Optimizer] = ()
@@ -195,6 +201,7 @@ class Steps:
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
+        self._num_extensions = 0  # see MAX_BATCHES_IN_STEP
         self._has_prepared = False  # an optimizer was about to step since the last commit
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
@@ -333,12 +340,9 @@ class Steps:
         if not self.gradients.are_watched and self._generation_context.world_size > 1:
             self._hook_foreign_exchange()
         points = self._context.injector.points
-        skipped = self._protected.skipped
         for optimizer in self.optimizers:
-            if skipped.steps:
-                self._hooks.append(optimizer.register_step_pre_hook(self._hide_gradients))
-                hook = optimizer.register_step_post_hook(lambda *_: skipped.return_gradients())
-                self._hooks.append(hook)
+            if self._protected.skipped.steps:
+                self._allow_skips(optimizer)
             if "optimizer" in points:
                 hook = optimizer.register_step_pre_hook(lambda *_: self.reached("optimizer"))
                 self._hooks.append(hook)
@@ -348,9 +352,28 @@ class Steps:
         self._context.client.call_at_abort(self._leave_step_early)
         self._report_restored()
 
-    def _hide_gradients(self, optimizer: Optimizer, *_: Any) -> None:
-        if self.is_skipped:
-            self._protected.skipped.hide_gradients(optimizer)
+    def _allow_skips(self, optimizer: Optimizer) -> None:
+        """Let `optimizer.step()` run only its hooks and its closure in a skipped step.
+
+        Raises:
+            ConfigError: the class has got another method since torch has added the hooks.
+        """
+
+        def update(below: Any, called: Any, *args: Any, **kwargs: Any) -> Any:
+            if called not in self.optimizers or not self.is_skipped:  # a class has only one cell
+                return below(called, *args, **kwargs)
+            closure = kwargs.get("closure", next(iter(args), None))
+            with torch.enable_grad():
+                loss = closure() if callable(closure) else None
+            self._protected.skipped.rewind_buffers()  # before an average of the model reads them
+            return loss
+
+        if (cell := update_cell_of(optimizer)) is None:
+            raise ConfigError(
+                f"the job cannot skip a step, because {type(optimizer).__name__}.step was "
+                "replaced: give the new method functools.wraps"
+            )
+        patch(cell, "cell_contents", around(update), until=self._patches)
 
     def _leave_step_early(self) -> None:
         """End a step that cannot complete at its next module or gradient.
@@ -409,6 +432,7 @@ class Steps:
     def begin_step(self, source: object, *, ends_epoch: bool) -> None:
         """Note that the loop receives a protected batch now."""
         self.pending.add(source)
+        self.has_asked_for_skip = False
         if self.rounds is not None:
             self.rounds.begin_batch()
         if ends_epoch and self.phase is StepPhase.STEPPING:
@@ -485,7 +509,7 @@ class Steps:
             New arguments for `optimizer.step()`; None to keep them.
         """
         closure = kwargs.get("closure") or next(iter(args[1:]), None)
-        if closure is None or (isinstance(optimizer, torch.optim.LBFGS) and not self.is_skipped):
+        if closure is None or isinstance(optimizer, torch.optim.LBFGS):
             self._prepare_step(optimizer)
             return None
         with torch.enable_grad():
@@ -584,6 +608,8 @@ class Steps:
 
         The script has left this batch out, or accumulates its gradients by hand.
         """
+        if self.rounds is None:
+            self._check_endless_step(ends_epoch=ends_epoch)
         self.pending.clear()
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
@@ -596,6 +622,23 @@ class Steps:
                 "an epoch ends with gradients that no optimizer has used. If the next step needs "
                 "them, a fault there loses them: call optimizer.step() after the last batch, too"
             )
+
+    def _check_endless_step(self, *, ends_epoch: bool) -> None:
+        """Leave the generation if the script would leave out all further batches.
+
+        Raises:
+            Interrupted: the state is poisoned, so each loss is NaN.
+            ConfigError: the script waits for the end of a skipped step, but never makes it.
+        """
+        self._num_extensions += 1
+        is_long = self._num_extensions % MAX_BATCHES_IN_STEP == 0
+        if (is_long or ends_epoch) and self.has_asked_for_skip and self.is_skipped:
+            raise ConfigError(
+                f"step {self.step} is skipped, and never ends: call optimizer.step() as usual, or "
+                "write `if job.is_skipped: job.skip(); continue`"
+            )
+        if is_long:
+            self.leave_with(self._protected.poison.in_objects(self.step))
 
     def run_between_steps(self) -> None:
         """Do what all ranks do together between two steps, or after the batches of an epoch."""
@@ -636,7 +679,7 @@ class Steps:
         self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
         self.vote_for_step(None)
-        if self.is_skipped:
+        if self.is_skipped and not self._has_prepared:
             self._protected.skipped.rewind_buffers()
         for call in self.before_commit:
             call()
@@ -659,7 +702,7 @@ class Steps:
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1
         context.page.commit(step)
-        self._num_uncommitted, self._has_prepared = 0, False
+        self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
         if not self.has_committed or step == self._generation_context.resume_point.report_step:
             generation = self._generation_context.generation

@@ -147,7 +147,7 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
     Attributes:
         watch_until: the ranks watch each step until they have committed this many.
         wrong_step: the newest `WrongStep`, or -1. The ranks copy the state before it.
-        skipped: the steps whose gradients the optimizers do not get.
+        skipped: the steps in which the optimizers change nothing.
         first_result: the newest one, unless an anomaly has come since.
         spike: the request for which this generation returns to an older step.
         unreachable_step: a roll-back has found no usable checkpoint up to this step, or -1.

@@ -238,4 +238,3 @@ class Protected:
         self._hooks = []
         for part in self.replay, self.replicas, self.live, self.context, self.result, self.changes:
             part.release()
-        self.skipped.release()

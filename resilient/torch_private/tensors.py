@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
+from types import CellType
 from typing import Any
 
 import torch
@@ -166,6 +167,18 @@ def mark_as_stepped(optimizer: torch.optim.Optimizer) -> None:
     Torch would warn about this order.
     """
     optimizer._opt_called = True  # type: ignore[attr-defined]
+
+
+def update_cell_of(optimizer: torch.optim.Optimizer) -> CellType | None:
+    """Return the cell with the function that `optimizer.step` calls between its hooks, or None.
+
+    A patch of the method itself would miss the callers that have bound it, as Accelerate does.
+    """
+    code = torch.optim.Optimizer.profile_hook_step(lambda: None).__code__
+    step: Any = type(optimizer).step
+    while step is not None and getattr(step, "__code__", None) is not code:
+        step = getattr(step, "__wrapped__", None)
+    return step and dict(zip(code.co_freevars, step.__closure__, strict=True)).get("func")
 
 
 def scale_of(scaler: torch.amp.GradScaler) -> Tensor | None:

@@ -1,6 +1,6 @@
 """Leaves out the batches of some steps.
 
-**A skipped step runs as usual, but its optimizers get no gradients, and its buffers are put back.**
+**A skipped step runs as usual, but its optimizers change nothing, and its buffers are put back.**
 A gradient scaler skips a step in nearly the same way. So each later step keeps its number, its
 samples, its learning rate and its random numbers. This works in any loop. If the loader held the
 batch back instead, the counters of the script and of its framework would no longer fit the data.
@@ -9,10 +9,6 @@ batch back instead, the counters of the script and of its framework would no lon
 from __future__ import annotations
 
 from typing import Any
-
-import torch
-from torch import Tensor
-from torch.optim import Optimizer
 
 from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
 from resilient.state.encoding import decode, encode
@@ -35,7 +31,6 @@ class SkippedSteps(Replicated):
         self._live = live
         self.steps: StepSpans = ()
         self.loaded: StepSpans = ()
-        self._hidden: list[tuple[Tensor, Tensor | None]] = []
 
     def enter(self, steps: StepSpans) -> None:
         """Begin a generation with the steps of its plan. A roll-back may have been given up."""
@@ -44,19 +39,6 @@ class SkippedSteps(Replicated):
     def __contains__(self, step: int) -> bool:
         return has_step(self.steps, step)
 
-    def hide_gradients(self, optimizer: Optimizer) -> None:
-        """Take the gradients away until `return_gradients`. The script may still want to log or to
-        reuse them."""
-        for param in (param for group in optimizer.param_groups for param in group["params"]):
-            self._hidden.append((param, param.grad))
-            param.grad = None
-
-    def return_gradients(self) -> None:
-        while self._hidden:
-            param, gradient = self._hidden.pop()
-            param.grad = gradient
-
-    @torch.no_grad()
     def rewind_buffers(self) -> None:
         """Undo what the forward passes of a skipped step have written, as in a batch norm."""
         registry, committed = self._live.registry, self._live.committed
@@ -65,10 +47,7 @@ class SkippedSteps(Replicated):
         for name, buffer in registry.read_buffers().items():
             now, before = local_of(buffer), committed.snapshot.buffers.get(name)
             if before is not None and before.shape == now.shape and not same_bits(now, before):
-                now.copy_(before)
-
-    def release(self) -> None:
-        self._hidden = []
+                now.data.copy_(before)  # a later backward pass would refuse a new version
 
     def state_dict(self) -> dict[str, Any]:
         return {"steps": encode(self.steps)}

@@ -1,0 +1,79 @@
+"""A skipped step and a batch that the script leaves out work with the habits of other scripts."""
+
+from __future__ import annotations
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SCRIPT = """
+import sys, torch, resilient
+from torch.optim.swa_utils import AveragedModel
+
+class Shrinks(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param in self.param_groups[0]["params"]:
+            param.mul_(0.99).sub_(0.1 * param.grad)
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    habit, model = sys.argv[1], torch.nn.Linear(2, 1)
+    optimizer, average = Shrinks(model.parameters(), {}), AveragedModel(model)
+    if habit == "lbfgs":
+        optimizer = torch.optim.LBFGS(model.parameters(), max_iter=2)
+    update, loader = optimizer.step, job.loader(torch.randn(2000, 2), 2)
+    other = Shrinks([torch.nn.Parameter(torch.ones(1))], {})
+    job.protect(model=model, optimizer=optimizer, other=other, average=average, loader=loader)
+
+    def backward():
+        optimizer.zero_grad()
+        (loss := model(x).square().mean()).backward()
+        return loss
+
+    for _ in job.epochs(max_steps=14):
+        for x in loader:
+            if habit == "waits" and job.is_skipped:
+                continue
+            if habit == "lbfgs":
+                update(backward)
+            elif not backward().isfinite():
+                print("left out")
+                continue
+            elif habit == "by hand" and job.step == 7:
+                job.skip()
+            else:
+                update()
+            average.update_parameters(model)
+    print([its.tolist() for its in average.state_dict().values()])
+
+main()
+"""
+
+
+@pytest.fixture
+def run(launch, shared_script):
+    def run(habit: str, *options: str, code: int = 0):
+        done = launch(
+            *options, script=shared_script(SCRIPT), arguments=(habit,), num_ranks=1
+        ).wait()
+        assert done.code == code, done.text()
+        return done
+
+    return run
+
+
+def test_no_optimizer_runs_in_a_skipped_step_and_an_average_counts_it(run):
+    """After the NaN, the script leaves out each batch, so no further copy would find it."""
+    nan = "--inject=nan-gradient:step=10", "--memory-checkpoint-every=9"
+    *left_out, result = run("usual", "--skip-steps=7", *nan).stdout.splitlines()
+    assert len(left_out) == 300 and [result] == run("by hand").stdout.splitlines()
+
+
+def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):
+    assert "step 7 is skipped, and never ends" in run("waits", "--skip-steps=7", code=2).stderr
+
+
+def test_the_old_gradients_of_lbfgs_are_not_taken_for_wrong_ones(run):
+    assert run("lbfgs", "--verify-every=5", "--skip-steps=7").generations == 1
