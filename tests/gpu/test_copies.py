@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -12,14 +11,13 @@ import torch
 
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory import NodeMemory
-from resilient.state.finite import Scan
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.places.part_files import PartImage, view_of
 from resilient.state.protect import Protected
 from resilient.state.snapshot import ToHost
 from tests.components.state.writing import part_of
-from tests.gpu import IS_EMULATED, emulator
+from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_emulated, only_hardware
 
 pytestmark = pytest.mark.any_device
@@ -147,19 +145,26 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) 
 
 @pytest.mark.gpu
 @only_emulated
-def test_a_scan_for_nan_lets_the_training_go_on(emulated_gpus) -> None:
-    def used() -> tuple[int, int]:
-        own = [its for pid, its in emulator.usages(emulated_gpus) if pid == os.getpid()]
-        return sum(its.num_syncs for its in own), sum(its.to_host_bytes for its in own)
+def test_a_scan_for_nan_lets_the_training_go_on(python) -> None:
+    python(
+        """
+        from resilient.state.finite import Scan
+        from tests.gpu import emulator
 
-    tensors = parts_of_a_state("cuda")
-    tensors["t3"].div_(0)
-    num_syncs, num_bytes = used()
-    scan = Scan(tensors)
-    assert used()[0] == num_syncs
-    tensors["t0"].fill_(torch.nan)  # the next step
-    assert list(scan.grades()) == ["t3"]
-    assert used() == (num_syncs + 1, num_bytes + 8 * len(tensors))
+        def used():
+            ((_, usage),) = emulator.usages(os.environ["EMULATOR_DIR"])
+            return usage.num_syncs, usage.to_host_bytes
+
+        tensors = {name: torch.ones(1000, device="cuda") for name in "abc"}
+        tensors["b"].div_(0)
+        num_syncs, num_bytes = used()
+        scan = Scan(tensors)
+        assert used()[0] == num_syncs
+        tensors["a"].fill_(torch.nan)  # the next step
+        assert list(scan.grades()) == ["b"]
+        assert used() == (num_syncs + 1, num_bytes + 8 * len(tensors))
+        """
+    )
 
 
 @pytest.mark.gpu

@@ -30,7 +30,7 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient.protocol.ranks import MAX_RANKS, from_ranks, spans
+from resilient.protocol.ranks import MAX_RANKS, Spans, from_ranks, spans
 from resilient.protocol.wire import WireError
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.job_store import JobStore
@@ -174,7 +174,7 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
     origin, args = get_origin(hint), get_args(hint)
     known = {str: _text, int: _number, bool: st.booleans(), float: st.floats(0, 1e9), Plan: _plan,
              Worker: _worker, Slot: _slot, ResumePoint: _resume_point, Parallel: _parallel,
-             type(None): st.none()}  # fmt: skip
+             Spans: _spans, type(None): st.none()}  # fmt: skip
     if hint in known:
         return known[hint]
     if hint is ev.Alike:
