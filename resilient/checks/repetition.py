@@ -70,7 +70,9 @@ class Repetitions:
     ) -> FirstResult | WrongStep | None:
         """Return why the ranks must leave the generation, or None if they may go on. Collective."""
         first = context.resume_point.precautions.first_result
-        run = _Run(context.rank, self._local, checksums_of(gradients))
+        # A scaler or the script may skip the optimizer. The step must still test the device.
+        own = {name: digest_of(encode(its)) for name, its in self._local.items()}
+        run = _Run(context.rank, self._local, checksums_of(gradients) or own)
         reports = _exchange(run, self._first_runs.get(first, run), context)
         of_all = digest_of(encode([its.checksum for its in reports]))
         if (result := FirstResult(step, context.sizes, of_all)) == first:

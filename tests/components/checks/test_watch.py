@@ -1,0 +1,22 @@
+"""A watched step finds where a NaN begins."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import torch
+from torch import nn
+
+from resilient.checks.watch import StepWatch
+from resilient.devices.generation import GenerationContext
+from resilient.protocol.anomalies import Poison
+from resilient.protocol.model import ResumeKind, ResumePoint
+
+
+def test_a_mask_is_not_the_origin_of_a_later_nan():
+    model = nn.Sequential(nn.Threshold(0, -torch.inf), nn.Softmax(0), nn.Threshold(2, torch.nan))
+    alone = GenerationContext(1, 0, 0, 1, ResumePoint(ResumeKind.MEMORY, 5))
+    with closing(StepWatch({"model": model}, alone, torch.device("cpu"), str)) as watch:
+        model(torch.tensor([-1.0, 1.0]))
+        watch.see_gradient("weight", torch.tensor(torch.nan))
+        assert watch.end_step(5, Poison(6, "weight")).tensor == "the output of model.2"
