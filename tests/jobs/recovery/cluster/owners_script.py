@@ -34,7 +34,7 @@ def main(job, out):
         while "hold" in HABITS and job.generation == 0 and step == 7:
             (out / f"held-{job.rank}-{os.getpid()}").touch()
             time.sleep(0.01)
-            job.log({})  # this raises an exception after a fault
+            job.log()  # this raises an exception after a fault
         model(torch.ones(2)).sum().backward()
         optimizer.step()
         optimizer.zero_grad()

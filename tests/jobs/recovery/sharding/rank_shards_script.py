@@ -134,7 +134,7 @@ def main(job, args):
             (args.out / f"held-{job.rank}").touch()
             while True:
                 time.sleep(0.01)
-                job.log({})  # this raises an exception after a fault
+                job.log()  # this raises an exception after a fault
         if args.kind == "late" and (step, job.rank) == (2, 1):
             optimizer.param_groups[0]["lr"] *= 2
         is_local = step >= args.local_from

@@ -5,7 +5,6 @@ The right values come from one process with plain torch; see rank_shards_script.
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
@@ -142,16 +141,13 @@ def test_a_node_is_lost_while_the_ranks_are_steps_apart(launcher, etcd, tmp_path
     first, _ = job.start(), job.start()
 
     def have_both_shards() -> bool:
-        texts = (path.read_text() for path in launcher.base.rglob("journal.jsonl"))
-        events = [json.loads(its).get("event", {}) for t in texts for its in t.split("\n")[:-1]]
-        reports = [its for its in events if its.get("type") == "CheckpointsInMemory"]
-        shards = {(its["node"], copy["shard"]) for its in reports for copy in its["state_copies"]}
-        return len(shards) == 4
+        return all("peer" in agent.ask_status("copies")["copies"] for agent in job.agents)
 
     wait_until(lambda: len(list(job.out.glob("held-*"))) == 2, "the ranks stop", job.seen)
     wait_until(have_both_shards, "the copies arrive", job.seen)
     job.kill(first)
     job.start()
     assert job.finish() == [0, 0], job.seen()
+    assert "is lost" in job.seen() and "raised" not in job.seen(), job.seen()
     for rank, model in enumerate(expected("adam", 0)):
         torch.testing.assert_close(final_state(job.out, rank)["model"], model, rtol=0, atol=0)
