@@ -50,6 +50,11 @@ API = (
         "launch_on_ray",
         "resilient.launch_on_ray",
     ),
+    ("resilient/adapter/base.py", "Adapter", "resilient.adapter.Adapter"),
+    ("resilient/state/objects/shard.py", "Shard", "resilient.adapter.Shard"),
+    ("resilient/state/objects/shard.py", "OptimizerView", "resilient.adapter.OptimizerView"),
+    ("resilient/state/objects/plain.py", "Fields", "resilient.adapter.Fields"),
+    ("resilient/adapter/loop.py", "Loop", "resilient.adapter.Loop"),
 )
 """The file, the name and the heading of each section."""
 
@@ -58,6 +63,10 @@ VARIABLES = {
     "JobLoader": "loader",
     "Pipeline": "pipeline",
     "Protectable": "protectable",
+    "Adapter": "adapter",
+    "Shard": "shard",
+    "Fields": "fields",
+    "Loop": "loop",
 }
 """The classes whose objects a script gets or defines, and their usual names in a script."""
 
@@ -160,7 +169,11 @@ def class_blocks(heading: str, node: ast.ClassDef) -> Iterator[str]:
     variable, methods = VARIABLES[node.name], []
     attributes = [(label.strip("`"), text) for label, text in entries]
     for member in node.body:
-        if isinstance(member, ast.FunctionDef) and is_public(member.name):
+        if (
+            isinstance(member, ast.FunctionDef)
+            and is_public(member.name)
+            and ast.get_docstring(member)
+        ):
             if "property" in map(ast.unparse, member.decorator_list):
                 attributes.append((member.name, ast.get_docstring(member) or ""))
             else:

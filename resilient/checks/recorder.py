@@ -31,6 +31,7 @@ from torch.utils.data import DataLoader
 from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
+from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
 from resilient.patches import patch
@@ -39,6 +40,7 @@ from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, attributes_of, mark_of
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
+from resilient.state.objects.shard import Shard, derived_ids, shards_in
 from resilient.state.objects.values import is_generator
 from resilient.state.small.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
@@ -128,6 +130,7 @@ class Recorder:
                 its.num_workers and its.source.division.seeds_each_batch for its in loaders
             ),
             not_plain=next((name for name, is_used in features.items() if is_used), ""),
+            is_fixed=bool(shards_in(self._objects)),
         )
         self._write(heading)
 
@@ -193,7 +196,12 @@ class Recorder:
                         yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, its
             elif not isinstance(value, (Fields, Replicated)):  # those belong to the runtime
                 yield from _values_of_object(name, value, named)
-        for param, path in names.items():
+        yield from self._parameters(names)
+
+    def _parameters(self, names: Mapping[Tensor, str]) -> Iterator[tuple[str, Role, str, Any]]:
+        """Yield the same as `_values`, for these parameters and their gradients."""
+        derived = derived_ids(self._objects)  # a framework may compute them at any later time
+        for param, path in (its for its in names.items() if id(its[0]) not in derived):
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param
             if param.grad is not None:
@@ -215,7 +223,9 @@ def _note_input(module: nn.Module, args: Any, kwargs: Any) -> None:
     """Note the rows of the first tensor that a protected module trains on."""
     tensors = (its for its in leaves_of([args, kwargs]) if isinstance(its, Tensor) and its.dim())
     first = next(tensors, None)
-    if first is not None and id(module) in _inputs and torch.is_grad_enabled():
+    if first is None or is_capturing(first.device):  # a CUDA graph cannot copy to the host
+        return
+    if id(module) in _inputs and torch.is_grad_enabled():
         _inputs[id(module)] += [] if is_dtensor(first) else map(checksum_of, first.detach().cpu())
 
 
@@ -295,7 +305,7 @@ def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[t
         yield from _parts(path, value)
     elif is_generator(value):
         yield path, repr(mark_of(value))
-    elif depth < _MAX_DEPTH and not isinstance(value, (*_WITHOUT_STATE, Fields, Replicated)):
+    elif depth < _MAX_DEPTH and not isinstance(value, (*_WITHOUT_STATE, Fields, Replicated, Shard)):
         for key, part in _all_parts(value, is_given=not depth).items():
             if id(part) not in seen:
                 if not isinstance(part, (int, float, str, tuple, type(None))):  # these are shared

@@ -25,6 +25,7 @@ from resilient.state.objects.marks import OPAQUE, items_of
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.objects.plain import Fields, State
 from resilient.state.objects.protectable import Replicated
+from resilient.state.objects.shard import OptimizerView
 from resilient.stderr import say
 from resilient.torch_private.tensors import scale_of
 
@@ -137,7 +138,8 @@ class ScriptChecks:
             inside = [part for it in inside if not isinstance(it, OPAQUE) for part in items_of(it)]
             known += inside
         protected = set(map(id, known))
-        optimizers = set(map(id, self._steps.optimizers))
+        views = [its for its in self._steps.optimizers if isinstance(its, OptimizerView)]
+        optimizers = set(map(id, [*self._steps.optimizers, *(its.inner for its in views)]))
         found = []
         for value in gc.get_objects():
             kind = type(value)

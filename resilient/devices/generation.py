@@ -10,12 +10,13 @@ from resilient.protocol.model import ResumePoint
 from resilient.protocol.page import Page
 
 
-@dataclass(frozen=True)
+@dataclass
 class GenerationContext:
     """A call of the train function, in one generation.
 
     Attributes:
         resume_point: the step from which the training continues, and the ranks that have its state.
+            Only `Loop.use_checkpoints` replaces it, before the state is restored.
         predecessor: the page of the process that had this rank before. It has the rank's own small
             state.
         mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.

@@ -20,24 +20,86 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.data.indexed import Indexed
-from resilient.data.interfaces import Division, Hooks
-from resilient.data.loader import JobLoader, arguments_of
-from resilient.data.sampling import EpochSampler
-from resilient.devices import timeouts
-from resilient.errors import ConfigError
-from resilient.frameworks import check_release
+from resilient.adapter import (
+    Adapter,
+    CallPlace,
+    ConfigError,
+    Loop,
+    Replicated,
+    around,
+    note_timeout,
+    patch,
+    require,
+)
+from resilient.adapter.data import (
+    Division,
+    EpochSampler,
+    FrameworkLoader,
+    Hooks,
+    Indexed,
+    JobLoader,
+    arguments_of,
+)
 from resilient.frameworks.directories import absolute, follow
-from resilient.frameworks.names import ACCELERATE, ARGUMENTS
-from resilient.patches import patch
-from resilient.private_names import require
-from resilient.state.objects.protectable import Replicated
+from resilient.frameworks.names import (
+    ACCELERATE,
+    ARGUMENTS,
+    SUMS_OF_TRL,
+    TRAINER,
+    packages_of,
+    require_release,
+)
 
 _accelerators: list[Any] = []
 """The accelerators of the current call of the train function that number their saves."""
 
 
-def begin_generation(device: torch.device) -> None:
+class AccelerateSupport(Adapter):
+    """The adapter of Accelerate, and of Hugging Face's `Trainer`, which builds on it."""
+
+    def begin_call(self, place: CallPlace) -> None:
+        _forget_ranks(place.device)
+        _renew_arguments()
+
+    def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
+        for value in objects.values():
+            if isinstance(value, JobLoader) and not isinstance(value, FrameworkLoader):
+                _check_length(value)
+        return objects
+
+    def unwrap(self, value: Any, first_world_size: int) -> Any:
+        return _unwrap(value, first_world_size)
+
+    def own_objects(self, loop: Loop) -> dict[str, Any]:
+        return _numbered_saves(loop)
+
+    def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
+        _watch(loader, hooks)
+
+    def matches(self, trainer: Any) -> bool:
+        return isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
+
+    def adapt(self, loop: Loop, trainer: Any) -> None:
+        require_release("transformers")
+        require_release("accelerate")
+        require({**TRAINER, **ACCELERATE})
+        if "trl" in packages_of(trainer):
+            SUMS_OF_TRL.is_usable()
+        from resilient.frameworks.huggingface import HuggingFaceAdapter
+
+        HuggingFaceAdapter(loop, trainer)
+
+    def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
+        from resilient.frameworks.huggingface import trained_objects
+
+        def begin(below: Any, *args: Any, **kwargs: Any) -> Any:
+            record(trained_objects(trainer))
+            return below(*args, **kwargs)
+
+        patch(trainer.callback_handler, "on_train_begin", around(begin))
+
+
+def _forget_ranks(device: torch.device) -> None:
     """Make Accelerate forget the ranks of the last generation.
 
     Without ACCELERATE_USE_CPU, Accelerate runs each rank as a separate job on a machine without a
@@ -72,7 +134,7 @@ def is_early(args: Any) -> bool:
     return any(its is args for its in _early_arguments())
 
 
-def renew_arguments() -> None:
+def _renew_arguments() -> None:
     """Let the `TrainingArguments` of the preamble find the device and the ranks of this generation.
     They have those of the first generation, or none at all in a spare."""
     for args in _early_arguments():
@@ -86,7 +148,7 @@ def _note_timeouts(kind: Any) -> None:
     them, because the default group exists already."""
 
     def note_and_init(state: Any, *args: Any, **kwargs: Any) -> None:
-        timeouts.note(kwargs.get("timeout"))
+        note_timeout(kwargs.get("timeout"))
         original(state, *args, **kwargs)
 
     original = patch(kind, "__init__", lambda its: functools.wraps(its)(note_and_init))
@@ -115,17 +177,13 @@ def _note_accelerator(accelerator: Any) -> None:
         _accelerators.append(accelerator)
 
 
-def numbered_saves(choose_once: Callable[..., Any], *, is_repeated: bool) -> dict[str, Any]:
-    """Return the objects that protect the numbering of `save_state`, by name. Collective.
-
-    Args:
-        choose_once, is_repeated: see `Loop`.
-    """
+def _numbered_saves(loop: Loop) -> dict[str, Any]:
+    """Return the objects that protect the numbering of `save_state`, by name. Collective."""
     found = {}
     for number, accelerator in enumerate(_accelerators):
         name = f"job.save_state{number}"
-        if place := choose_once(name, functools.partial(_choose_project, accelerator)):
-            found[name] = _NumberedSaves(accelerator, place, is_repeated=is_repeated)
+        if place := loop.choose_once(name, functools.partial(_choose_project, accelerator)):
+            found[name] = _NumberedSaves(accelerator, place, is_repeated=loop.is_repeated)
     _accelerators.clear()  # their models must not outlive the call
     return found
 
@@ -176,7 +234,7 @@ class _NumberedSaves(Replicated):
         self._project.iteration, self._has_continued = state["iteration"], state["iteration"] > 0
 
 
-def watch(loader: JobLoader, hooks: Hooks) -> None:
+def _watch(loader: JobLoader, hooks: Hooks) -> None:
     """Let `Accelerator.prepare` handle a new loader, if the script has imported Accelerate."""
     accelerate = sys.modules.get("accelerate")
     if accelerate is None:
@@ -208,7 +266,7 @@ def prepare(loader: JobLoader, accelerator: Any) -> None:
     _note_accelerator(accelerator)
 
 
-def check_length(loader: JobLoader) -> None:
+def _check_length(loader: JobLoader) -> None:
     """Raise ConfigError if the script has read the undivided length, and has never divided it."""
     wrapper = loader.wrapper
     if isinstance(wrapper, _Preparation) and wrapper.accelerator is None and wrapper.was_whole:
@@ -313,7 +371,7 @@ class _Preparation:
             shard.end()
 
 
-def unwrap(value: Any, first_world_size: int) -> Any:
+def _unwrap(value: Any, first_world_size: int) -> Any:
     """Return the optimizer or scheduler in a wrapper of Accelerate, and everything else as it is.
 
     Accelerate's schedulers make as many steps for each optimizer step as there are ranks. The
@@ -323,7 +381,7 @@ def unwrap(value: Any, first_world_size: int) -> Any:
     if accelerate is None:
         return value
     if isinstance(value, accelerate.optimizer.AcceleratedOptimizer):
-        check_release("accelerate")
+        require_release("accelerate")
         return value.optimizer
     if not isinstance(value, accelerate.scheduler.AcceleratedScheduler):
         return value

@@ -8,8 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from resilient.imports import is_script_module
-from resilient.state.objects.plain import Attributes
+from resilient.adapter import Attributes, is_script_module
 
 
 class ScriptAttributes:

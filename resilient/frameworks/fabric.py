@@ -10,22 +10,18 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, RandomSampler
 
-from resilient.data.indexed import Indexed
-from resilient.data.interfaces import Division
-from resilient.data.loader import JobLoader
-from resilient.data.sampling import EpochSampler
-from resilient.devices import timeouts
+from resilient.adapter import Adapter, CallPlace, Loop, note_timeout, patch, require
+from resilient.adapter.data import Division, EpochSampler, Hooks, Indexed, JobLoader
 from resilient.frameworks import lightning_files
-from resilient.frameworks.names import of_fabric
-from resilient.patches import patch
-from resilient.private_names import require
+from resilient.frameworks.names import of_fabric, of_lightning, packages_of, require_release
 
 _device = torch.device("cpu")
 """The device of this rank."""
@@ -43,17 +39,54 @@ def _packages() -> list[Any]:
     return list(filter(None, map(sys.modules.get, ("lightning.fabric", "lightning_fabric"))))
 
 
-def begin_generation(device: torch.device, rank: int, step: int) -> None:
-    """Tell Lightning the rank. It has read it at its import, maybe in a spare."""
-    global _device
-    _device = device
-    watch()
-    lightning_files.keep_rows(continues=step > 0)
-    for package in _packages():
-        package.utilities.rank_zero_only.rank = rank
+class LightningSupport(Adapter):
+    """The adapter of Fabric, and of Lightning's `Trainer`, which builds on it."""
+
+    def begin_call(self, place: CallPlace) -> None:
+        """Tell Lightning the rank. It has read it at its import, maybe in a spare."""
+        global _device
+        _device = place.device
+        _watch()
+        lightning_files.keep_rows(continues=place.step > 0)
+        for package in _packages():
+            package.utilities.rank_zero_only.rank = place.rank
+
+    def end_call(self) -> None:
+        lightning_files.release_callbacks()
+
+    def unwrap(self, value: Any, first_world_size: int) -> Any:
+        return unwrap(value)
+
+    def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
+        _watch()
+
+    def matches(self, trainer: Any) -> bool:
+        return bool(_package_of(trainer)) and hasattr(trainer, "fit_loop")
+
+    def adapt(self, loop: Loop, trainer: Any) -> None:
+        require_release(package := _package_of(trainer))
+        require(of_lightning(package))
+        from resilient.frameworks.lightning import LightningAdapter
+
+        LightningAdapter(loop, trainer)
+
+    def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
+        def before_step(*_: Any) -> None:  # the trainer has created its optimizers by now
+            if not found:
+                found.update({f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)})
+                record({"model": trainer.lightning_module, **found})
+
+        found: dict[str, Any] = {}
+        register_optimizer_step_pre_hook(before_step)
 
 
-def watch() -> None:
+def _package_of(trainer: Any) -> str:
+    return next(
+        (its for its in packages_of(trainer) if its in ("lightning", "pytorch_lightning")), ""
+    )
+
+
+def _watch() -> None:
     """Let Fabric handle the loaders of the job, if the script has imported Lightning."""
     for package in _packages():
         _adapt(package)
@@ -64,7 +97,7 @@ def _adapt(package: Any) -> None:
     def init(fabric: Any, *args: Any, **kwargs: Any) -> None:
         create(fabric, *args, **kwargs)
         strategy = fabric.strategy
-        timeouts.note(vars(strategy).get("_timeout"))
+        note_timeout(vars(strategy).get("_timeout"))
         devices = getattr(strategy, "parallel_devices", None)
         if devices and devices[0].type == _device.type:
             strategy.parallel_devices = Devices([_device] * len(devices))

@@ -27,17 +27,12 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
-from resilient.data.loader import FrameworkLoader, Normalization
-from resilient.data.processes import skip_first_draw
-from resilient.errors import ConfigError
+from resilient.adapter import ConfigError, Fields, Loop, Replicated, around, patch
+from resilient.adapter.data import FrameworkLoader, Normalization, skip_first_draw
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.directories import absolute, follow
-from resilient.frameworks.loop import Loop
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
-from resilient.patches import around, patch
-from resilient.state.objects.plain import Fields
-from resilient.state.objects.protectable import Replicated
 
 _SUMS = (
     "_total_loss_scalar",
@@ -255,9 +250,7 @@ class HuggingFaceAdapter(TrainerCallback):
             self._skip_to_checkpoint()
         self._state.steps_per_epoch = self._steps_per_epoch
         objects = {
-            "model": trainer.model_wrapped,
-            "optimizer": trainer.optimizer,
-            "scheduler": trainer.lr_scheduler,
+            **trained_objects(trainer),
             "loader": self._loader,
             "trainer": self._state,
             "sums": self._sums,
@@ -405,6 +398,15 @@ class HuggingFaceAdapter(TrainerCallback):
         self._job.end_training()
 
 
+def trained_objects(trainer: Trainer) -> dict[str, Any]:
+    """Return the model, the optimizer and the scheduler of a trainer that has begun, by name."""
+    model, scheduler = trainer.model_wrapped, trainer.lr_scheduler
+    if not trainer.is_deepspeed_enabled:
+        return {"model": model, "optimizer": trainer.optimizer, "scheduler": scheduler}
+    # The engine has the optimizer, and the scheduler unless the trainer steps one itself.
+    return {"model": model, "scheduler": model.lr_scheduler or scheduler}
+
+
 def _skip_first_batches(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
     """Replaces Accelerate's function in the module of the trainer. A loader of the job begins with
     the right batch by itself."""
@@ -445,7 +447,7 @@ def _check(job: Loop, trainer: Trainer) -> None:
         )
     strategy = getattr(args, "train_sampling_strategy", "random")
     unsupported = {
-        "DeepSpeed": trainer.is_deepspeed_enabled,
+        "DeepSpeed with rollouts": trainer.is_deepspeed_enabled and has_rollouts(trainer),
         "auto_find_batch_size=True": args.auto_find_batch_size,
         'train_sampling_strategy="batch_rebalance"': strategy == "batch_rebalance",
         "accelerator_config with split_batches": args.accelerator_config.split_batches,

@@ -20,16 +20,19 @@ import torch
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 
-from resilient.data.processes import skip_first_draw
-from resilient.devices import timeouts
-from resilient.errors import ConfigError
+from resilient.adapter import (
+    ConfigError,
+    Fields,
+    Loop,
+    OpenSection,
+    Replicated,
+    note_timeout,
+    patch,
+)
+from resilient.adapter.data import skip_first_draw
 from resilient.frameworks.attributes import ScriptAttributes, by_class
 from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
-from resilient.frameworks.loop import Loop, OpenSection
-from resilient.patches import patch
-from resilient.state.objects.plain import Fields
-from resilient.state.objects.protectable import Replicated
 
 
 class _LightningState(Replicated):
@@ -207,7 +210,7 @@ class LightningAdapter:
         self._process = patch(strategy, "process_dataloader", lambda _: self.process_dataloader)
         self._to_device = patch(strategy, "batch_to_device", lambda _: self.batch_to_device)
         strategy.parallel_devices = Devices([job.device] * job.world_size)
-        timeouts.note(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
+        note_timeout(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
         keep_versions(job, trainer)
         self._is_after_fault = job.step > 0
         self._has_sanity_check = bool(trainer.num_sanity_val_steps)

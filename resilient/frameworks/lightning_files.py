@@ -9,10 +9,9 @@ import sys
 from contextlib import ExitStack
 from typing import Any
 
+from resilient.adapter import Loop, around, patch
 from resilient.frameworks.attributes import by_class
 from resilient.frameworks.directories import absolute, follow
-from resilient.frameworks.loop import Loop
-from resilient.patches import around, patch
 
 _PLACE = ("_root_dir", "_save_dir")
 """The attributes with the directory in which a logger has its names and versions."""

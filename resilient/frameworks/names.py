@@ -5,8 +5,30 @@ An adapter checks its table before the first step. A test fails if it uses a nam
 
 from __future__ import annotations
 
-from resilient.private_names import Feature, Names
+from resilient.adapter import Feature, Names, check_release
 
+RELEASES = {
+    "transformers": ((5, 4), (6, 0)),
+    "accelerate": ((1, 6), (2, 0)),
+    "lightning": ((2, 5), (2, 7)),
+    "pytorch_lightning": ((2, 5), (2, 7)),
+    "deepspeed": ((0, 20), (0, 21)),
+    "torchtitan": ((0, 3), (0, 4)),
+}
+"""The oldest release that is supported, and the first one that is not."""
+
+DEEPSPEED: Names = {
+    "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary",
+    "deepspeed/runtime/fp16/loss_scaler": "cur_scale cur_iter last_overflow_iter cur_hysteresis",
+    "deepspeed/runtime/lr_schedules": "_last_lr",
+    "deepspeed/runtime/zero/stage3": "_partition_all_parameters "
+    "_reassign_or_swap_out_partitioned_parameters",
+    "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
+}
+TORCHTITAN: Names = {
+    "datasets/iterable_dataset": "_state_dict",
+    "torchtitan/components/checkpointer/dcp": "_create_checkpoint_id _find_load_step _should_save",
+}
 ACCELERATE: Names = {"accelerate/state": "_reset_state _shared_state"}
 ARGUMENTS: Names = {"transformers/training_args": "_setup_devices"}
 TRAINER: Names = {
@@ -22,6 +44,16 @@ SUMS_OF_TRL = Feature(
     "the values that TRL logs may begin again after a recovery",
     {"trl/trainer/sft_trainer": "_metrics _total_train_tokens"},
 )
+
+
+def require_release(module: str) -> None:
+    """Raise ConfigError unless the imported release of a framework is supported."""
+    check_release(module, *RELEASES[module])
+
+
+def packages_of(value: object) -> list[str]:
+    """Return the package of each class from which an object inherits."""
+    return [kind.__module__.partition(".")[0] for kind in type(value).__mro__]
 
 
 def of_fabric(package: str) -> Names:

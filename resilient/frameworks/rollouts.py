@@ -18,16 +18,9 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
-from resilient.data.loader import FrameworkLoader
-from resilient.data.splitting import is_stream
-from resilient.errors import ConfigError
-from resilient.frameworks.loop import Loop
+from resilient.adapter import ConfigError, Loop, Replicated, dump, gather, load, patch, require
+from resilient.adapter.data import FrameworkLoader, is_stream
 from resilient.frameworks.names import ADAPTIVE_ENTROPY, ROLLOUTS
-from resilient.patches import patch
-from resilient.private_names import require
-from resilient.state.gather import gather
-from resilient.state.objects.protectable import Replicated
-from resilient.state.objects.values import dump, load
 
 _VALUES = ("_step", "entropy_coef", "_last_world_entropy")
 """The number of backward passes, and the state of GRPO's adaptive entropy bonus."""

@@ -21,6 +21,8 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.adapter import CallPlace
+from resilient.adapter import registry as adapters
 from resilient.checks.script import ScriptChecks
 from resilient.data import samples
 from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
@@ -28,13 +30,13 @@ from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
-from resilient.frameworks import accelerate, fabric, lightning_files
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop import choices, epochs, sections
 from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo, Rounds
+from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.monitors import Monitors
 from resilient.loop.result import Result
 from resilient.loop.steps import Steps
@@ -51,6 +53,7 @@ from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
 from resilient.state.objects.optimizers import KeptGradients
+from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.places.checkpoint_reader import newest_objects
 from resilient.state.small.rng import Generators, seed_rank
 from resilient.stderr import say
@@ -104,8 +107,7 @@ class TrainCall:
             group=lambda: self.steps.gradients.group,
         )
         samples.begin_generation()
-        accelerate.begin_generation(device)
-        fabric.begin_generation(device, generation_context.rank, point.step)
+        self.place = CallPlace(device, generation_context.rank, point.step)
 
     @property
     def step(self) -> int:
@@ -238,8 +240,8 @@ class TrainCall:
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
-        accelerate.watch(loader, hooks)
-        fabric.watch()
+        for adapter in adapters.active():
+            adapter.add_loader(loader, hooks)
         self._batch_hooks.append(hooks)
         return loader
 
@@ -278,12 +280,9 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self._name_back_end()
         self.before_protect()
-        objects = self._with_own_objects(objects)
+        objects = self._with_own_objects(adapters.declare(objects))
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
-        if mesh is None:
-            steps.gradients.check_covers(objects)
-            steps.gradients.add_unwrapped(objects)
         if steps.rounds is not None:
             if mesh is not None or len(self.epochs.loaders) != 1:
                 raise ConfigError(
@@ -384,16 +383,16 @@ class TrainCall:
         num_ranks = self.context.first_world_size
         for loader in self.epochs.loaders:
             loader.end_epoch()  # the script may have read batches from it
-            accelerate.check_length(loader)
             num_ranks = loader.first_world_size
 
         def unwrap(value: Any) -> Any:
-            return accelerate.unwrap(ddp.unwrap(fabric.unwrap(value)), num_ranks)
+            return ddp.unwrap(adapters.unwrap(ddp.unwrap(value), num_ranks))
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
         objects |= _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call
-        objects |= accelerate.numbered_saves(self.choose_once, is_repeated=self.is_repeated)
+        for adapter in adapters.active():
+            objects |= adapter.own_objects(FrameworkLoop(self, {}))
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
         # Such an object must be equal on all ranks, but each stage has other parameters.
         objects[KeptGradients.NAME] = KeptGradients([] if self._has_stages else optimizers)
@@ -416,16 +415,40 @@ class TrainCall:
                 )
 
     def _find_mesh(self, objects: dict[str, Any]) -> Mesh | None:
-        """Return the mesh if the job has one or the script has used FSDP2, and prepare for it."""
+        """Return the mesh if the job has one or the script has used FSDP2. Prepare the average of
+        the gradients, unless a framework makes it."""
         context, steps, generation_context = self.context, self.steps, self.generation_context
+        if shards := shards_in(objects):
+            self._check_fixed_size(min(shards))
+            context.builds.drop_modules()
+            return None
         if is_fully_sharded(objects.values(), generation_context.world_size):
             if context.exact:
                 raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
         elif context.parallel is None and not self._is_rest_of_mesh():
+            steps.gradients.check_covers(objects)
+            steps.gradients.add_unwrapped(objects)
             return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
         steps.gradients.add_protected(objects, self.mesh()["dp"])
         return generation_context.sizes
+
+    def _check_fixed_size(self, name: str) -> None:
+        """Raise ConfigError if the job has an option that a `Shard` cannot serve."""
+        context = self.context
+        if context.resizing_option:
+            raise ConfigError(
+                f"the framework cannot divide {name} among another number of ranks: remove "
+                f"{context.resizing_option}, and add standby nodes"
+            )
+        options = {
+            "exact=True": context.exact,
+            "parallel=": context.parallel,
+            "diloco=": self.steps.rounds,
+            "--verify-every": context.protected.context.verify_every,
+        }
+        for option in filter(options.get, options):
+            raise ConfigError(f"{option} does not support the shards of a framework: remove it")
 
     def _is_rest_of_mesh(self) -> bool:
         """Return whether this is the only rank that is left of a mesh. Its script may leave FSDP2
@@ -443,16 +466,19 @@ class TrainCall:
         params = [param for module in modules for _, param in sharded_parameters(module)]
         context = self.generation_context
         is_source = context.rank in context.resume_point.source_ranks
-        self.fills.end(params, allocates=mesh is not None or not is_source)
+        derived, is_cut = derived_ids(objects), mesh is not None or bool(shards_in(objects))
+        restored = [param for param in params if id(param) not in derived]
+        self.fills.end(restored, allocates=is_cut or not is_source)
 
     def _restore_and_compare(self, objects: dict[str, Any], mesh: Mesh | None) -> int:
         """Call `_restore`, and say if the optimizers were built otherwise in the first call."""
         first = self.context.first_call
         built = first_call.hyperparameters_of(objects, has_stages=self._has_stages)
         first.built = built
-        if not first.world_size and not self.step:  # a later step comes with the first values
-            first.world_size, first.hyperparameters = self.context.first_world_size, built
         point = self.generation_context.resume_point
+        # A restored step comes with the first values.
+        if not first.world_size and (not self.step or point.kind is ResumeKind.INITIAL):
+            first.world_size, first.hyperparameters = self.context.first_world_size, built
         try:
             step = self._restore(objects, mesh)
         except ConfigError as error:
@@ -597,7 +623,8 @@ class TrainCall:
         """
         self.fills.close()
         ddp.end_generation()
-        lightning_files.release_callbacks()
+        for adapter in adapters.active():
+            adapter.end_call()
         self.steps.close()
         self.epochs.close()
         self.result.close()

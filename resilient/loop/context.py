@@ -104,6 +104,7 @@ class ProcessContext:
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
         repetitions: the steps that `--verify-every` computes twice.
+        resizing_option: see `WorkerSettings`.
     """
 
     client: AgentConnection
@@ -128,6 +129,7 @@ class ProcessContext:
     builds: BuildCache = field(default_factory=BuildCache)
     fill_record: Record = field(default_factory=dict)
     repetitions: Repetitions = field(default_factory=Repetitions)
+    resizing_option: str = ""
 
     @property
     def page(self) -> Page:

@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
 from torch.utils.data import DataLoader
 
-from resilient import frameworks
+from resilient.adapter import registry as adapters
 from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
-from resilient.loop.call import TrainCall
 from resilient.loop.sections import Section
+from resilient.protocol.model import ResumeKind
 from resilient.state.objects.settings import differences
+from resilient.stderr import say
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
 
 
 def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any]) -> None:
@@ -21,11 +26,12 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any]) -> None:
     if call.context.exact or call.generation_context.mesh is not None:
         what = "exact=True" if call.context.exact else "parallel="
         raise ConfigError(f"job.adapt() does not support {what}")
-    frameworks.adapt(FrameworkLoop(call, objects), trainer)
+    call.steps.sections.are_repeated = True
+    adapters.of_trainer(trainer).adapt(FrameworkLoop(call, objects), trainer)
 
 
 class FrameworkLoop:
-    """Implements `frameworks.loop.Loop`, which describes the methods.
+    """Implements `adapter.Loop`, which describes the methods.
 
     Args:
         objects: the script protects these together with those of the framework.
@@ -35,7 +41,7 @@ class FrameworkLoop:
         self.device, self.world_size = call.device, call.generation_context.world_size
         self.is_start = call.generation_context.resume_point.is_start
         self.is_repeated = call.is_repeated
-        call.steps.sections.are_repeated = True
+        self.resizing_option = call.context.resizing_option
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property
@@ -58,6 +64,12 @@ class FrameworkLoop:
     def is_after_batches(self) -> bool:
         return self._steps.is_after_batches
 
+    @property
+    def goes_back(self) -> bool:
+        point, options = self._call.generation_context.resume_point, self._call.context.checkpoints
+        is_asked = point.precautions.spike or (options is not None and options.must_go_back())
+        return bool(is_asked) and point.kind is not ResumeKind.INITIAL
+
     def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
         return self._call.choose_once(name, choose)
 
@@ -69,6 +81,19 @@ class FrameworkLoop:
     def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
         self._call.epochs.num_ended = epoch
         loader.skip_to(num_steps)
+
+    def use_checkpoints(self, newest_step: int, load: Callable[[], int]) -> None:
+        call, place = self._call, self._call.generation_context
+        point = place.resume_point
+        self._steps.has_own_checkpoints = True
+        is_newer = point.kind is ResumeKind.DISK and newest_step > point.step and not self.goes_back
+        if point.kind is not ResumeKind.INITIAL and not is_newer:
+            return
+        call.fills.end()  # no restore will overwrite the first weights
+        step, self.is_start = load(), False
+        place.resume_point = replace(point, kind=ResumeKind.INITIAL, step=step, is_start=False)
+        if step and place.rank == 0:
+            say(f"continuing from the framework's own checkpoint of step {step}")
 
     def protect(self, objects: dict[str, Any]) -> None:
         for name in objects.keys() & self._objects.keys():

@@ -72,7 +72,7 @@ from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import Anomaly, FirstResult
-from resilient.protocol.model import Mismatch
+from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.torch_private.tensors import update_cell_of
@@ -147,6 +147,7 @@ class Steps:
     Attributes:
         is_protected: the script has called `job.protect`.
         has_loaders: it has protected a loader.
+        has_own_checkpoints: see `Loop.use_checkpoints`.
         has_committed: a step was committed in this call.
         set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
@@ -173,7 +174,7 @@ class Steps:
     ) -> None:
         self.phase = StepPhase.BUILDING
         self.set_up_s: float | None = None
-        self.is_protected = self.has_loaders = self.has_committed = False
+        self.is_protected = self.has_loaders = self.has_own_checkpoints = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
         self.has_asked_for_skip = False
@@ -403,9 +404,8 @@ class Steps:
         generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
         tells = self._generation_context.resume_point.is_start and not self._generation_context.rank
         inherited = self._protected.skipped.loaded if tells else ()
-        self._context.client.send(
-            ev.WorkerRestored(wire.SELF, generation, self.set_up_s, timeout_s, inherited)
-        )
+        facts = self.set_up_s, timeout_s, inherited, self.has_own_checkpoints
+        self._context.client.send(ev.WorkerRestored(wire.SELF, generation, *facts))
 
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""
@@ -691,7 +691,9 @@ class Steps:
     def _commit(self) -> None:
         context, step = self._context, self._context.step + 1
         is_held = self.phase is StepPhase.HELD
-        if (step == 1 or self._protected.replicas.must_compare) and not is_held:
+        is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
+        is_first = step == 1 or (is_initial and not self.has_committed)
+        if (is_first or self._protected.replicas.must_compare) and not is_held:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()

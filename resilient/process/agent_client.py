@@ -23,7 +23,7 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import Any
@@ -141,7 +141,7 @@ class AgentClient:
         self._install_handlers()
 
     def stop(self) -> None:
-        """Stop the control thread, so that a new program can take over the connection.
+        """Stop the control thread, so that a new process can take over the connection.
 
         Every message that the agent has sent before this call is handled.
         """
@@ -157,6 +157,11 @@ class AgentClient:
 
     def send(self, message: wire.Message) -> None:
         self._socket.send(wire.encode(message))
+
+    def ask_for_new_process(self, environment: dict[str, str], fds: Sequence[int]) -> None:
+        """Send `wire.Renew`. This process must end afterwards."""
+        message = wire.encode(wire.Renew(environment))
+        socket.send_fds(self._socket, [message], [self._socket.fileno(), *fds])
 
     def next_order(self) -> tuple[Order, Page | None]:
         """Wait for the next order of the agent.

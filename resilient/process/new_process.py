@@ -1,43 +1,47 @@
-"""Continues a worker in a fresh interpreter, if it cannot call the train function a second time.
+"""Continues a worker in a new process, if it must not call the train function a second time.
 
-`mlflow.start_run()` and `multiprocessing.set_start_method()`, for example, raise an error at their
-second call. So a train function with such a call fails when it is called again after a fault. Then
-the worker replaces its program by a fresh interpreter (exec). It keeps its process number, its
-output, and the connection to its agent. A file passes the training state to the new program.
+The worker writes its training state to a file in memory, gives this file and its connection to the
+agent, and ends. The zygote then forks a process that takes both over. So nothing is imported again,
+and the leader sees the same worker as before. There are these reasons for a new process:
 
-A worker whose GPU is too full for the recovery does the same, because this frees all its memory.
-So does a worker that gets another rank than its preamble has read.
+* The user or an adapter wants it, because a framework keeps state in global variables.
+* The second call has failed. `mlflow.start_run()` and `multiprocessing.set_start_method()`, for
+  example, raise an error then.
+* The GPU is too full for the recovery, or the leader suspects the old process of a fault.
+* The worker gets another rank than its preamble has read.
 """
 
 from __future__ import annotations
 
 import contextlib
 import mmap
-import multiprocessing
 import os
+import signal
 import sys
-from pathlib import Path
+import tempfile
+from collections.abc import Sequence
+from typing import Any, BinaryIO
 
 import msgspec
-from msgspec.structs import replace
 
-from resilient.errors import ConfigError
+from resilient.errors import Interrupted
+from resilient.host_memory import free_memory_bytes
 from resilient.loop.context import ProcessContext
 from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
-from resilient.protocol import startup, wire
+from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
+from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.places.part_files import PartImage, as_tail, read_image, tail_of
 from resilient.state.small.rng import Generators
 from resilient.stderr import say
 
 
 class _Continuation(msgspec.Struct, frozen=True):
-    """The end of the file for the new program. `images` has the start and the end of each part."""
+    """The end of the file for the new process. `images` has the start and the end of each part."""
 
     order: bytes
-    page_fd: int
     step: int
     generators: Generators | None
     records: list[tuple[int, bytes]]
@@ -49,80 +53,116 @@ def start_again(
     context: ProcessContext,
     order: wire.Start,
     predecessor: Page | None,
+    *,
+    with_all: bool,
 ) -> bool:
-    """Replace this program by a new one, which carries out the order.
+    """Replace this process by a new one, which carries out the order.
 
     Args:
         order: the order to enter a generation.
         predecessor: the progress page that was attached to the order.
+        with_all: all other ranks get new processes, too.
 
     Returns:
         True if the agent has aborted the generation in the meantime, and False if the state cannot
         be written. Otherwise the call does not return.
     """
-    handover = client.handover
-    path = Path(handover.directory, "state")
-    page_fd = -1 if predecessor is None else predecessor.fd
+
+    def progress() -> None:
+        context.check(order.generation)
+        client.page.progress()
+
     # The preamble may have seeded the generators with its rank.
     generators = None if preamble.is_stale(order) else context.first_random_state
-    try:
-        with open(path, "wb") as file:
+    with contextlib.ExitStack() as files:
+        try:
             # The parts of older steps may still be needed, too.
-            images = [PartImage(its).write(file) for its in context.protected.sources.parts()]
+            parts = context.protected.sources.parts(trusts_arena=with_all)
+            images = [PartImage(p) for p in parts if p.manifest.step <= order.resume_point.step]
+            num_bytes = sum(its.num_bytes for its in images)
+            file = files.enter_context(_new_file(num_bytes, client.handover.directory))
+            places = [its.write(file, progress) for its in images]
             records = context.protected.rank_state.borrowed
-            rest = _Continuation(
-                wire.encode(order), page_fd, context.step, generators, records, images
-            )
+            rest = _Continuation(wire.encode(order), context.step, generators, records, places)
             file.write(as_tail(rest))
-    except Exception as error:
-        path.unlink(missing_ok=True)
-        say(f"the state cannot be written for a new process: {error}")
-        return False
-    # The agent sends an abort before it reads the page. So either this program finds the abort, or
-    # the agent finds that the worker is starting, and reports in its name.
-    client.page.act(Activity.STARTING)
-    client.stop()  # the new program reads the next messages of the agent
-    if client.is_aborted(order.generation) or client.has_order():
-        path.unlink()
-        client.open()
-        return True
-    context.streams.close()
-    for child in multiprocessing.active_children():
-        child.kill()
-    inherited = {0, 1, 2, page_fd, *handover.fds}
-    for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # listdir() has already closed its own descriptor
-            os.set_inheritable(int(name), int(name) in inherited)
-    os.environ.update(order.environment)
-    os.environ.update(startup.as_variable(replace(handover, is_late=True, state_file=str(path))))
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(Exception):  # the disk may be full
-            stream.flush()
-    with contextlib.suppress(OSError):
-        os.chdir(handover.start_directory)  # the path of the script may be relative to it
-    os.execv(handover.command[0], handover.command)
+            file.flush()
+        except Interrupted:  # a rank that does not report in time would be killed
+            return True
+        except Exception as error:
+            with contextlib.suppress(OSError):  # the buffer cannot be written either
+                files.close()
+            say(f"the state cannot be written for a new process: {error}")
+            return False
+        # The agent sends an abort before it reads the page. So either this process finds the abort,
+        # or the agent finds that the worker is starting, and reports in its name.
+        client.page.act(Activity.STARTING)
+        client.stop()  # the new process reads the next messages of the agent
+        if client.is_aborted(order.generation) or client.has_order():
+            client.open()
+            return True
+        context.streams.close()
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(Exception):  # the disk may be full
+                stream.flush()
+        pages = [] if predecessor is None else [predecessor.fd]
+        client.ask_for_new_process(order.environment, [file.fileno(), *pages])
+        os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
 
 
-def continue_order(path: str, context: ProcessContext) -> tuple[wire.Start, Page | None] | None:
-    """Take over the state from the program that this one has replaced.
+def _new_file(num_bytes: int, directory: str) -> BinaryIO:
+    """Return a file without a name. It is in memory if all ranks of the node have room there."""
+    of_node = num_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    if of_node < MAX_SHARE_OF_MEMORY * free_memory_bytes():
+        return open(os.memfd_create("resilient-continuation"), "w+b")
+    say(f"the host lacks memory, so {num_bytes >> 20} MiB of state pass through {directory}")
+    return tempfile.TemporaryFile(dir=directory)
+
+
+def outlast_stop_signals() -> None:
+    """Let no stop end this process before `restore_handlers`, because the state would end with it.
+
+    A scheduler signals all processes of a job. So the agent knows of the stop anyway.
+    """
+    for signum in signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2:
+        _usual_handlers[signum] = signal.signal(signum, _outlast)
+    os.register_at_fork(after_in_child=restore_handlers)
+
+
+_usual_handlers: dict[int, Any] = {}
+
+
+def _outlast(signum: int, frame: object) -> None:
+    """Do nothing. Unlike SIG_IGN, this does not pass to the programs that the script starts."""
+
+
+def restore_handlers() -> None:
+    """End `outlast_stop_signals`, except where the script has installed its own handler."""
+    for signum, handler in _usual_handlers.items():
+        if signal.getsignal(signum) is _outlast:
+            with contextlib.suppress(ValueError):  # this is not the main thread
+                signal.signal(signum, handler)
+
+
+def continue_order(
+    fds: Sequence[int], context: ProcessContext
+) -> tuple[wire.Start, Page | None] | None:
+    """Take over the state from the process that this one has replaced.
 
     Args:
-        path: see `Handover.state_file`.
+        fds: see `Handover.continuation`.
 
     Returns:
-        The order to carry out, and the progress page that was attached to it. None: this program
+        The order to carry out, and the progress page that was attached to it. None: this process
         has not replaced another one.
     """
-    if not path:
+    if not fds:
         return None
-    with open(path, "rb") as file:
-        data = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-    os.unlink(path)
+    data = memoryview(mmap.mmap(fds[0], 0, access=mmap.ACCESS_COPY))
+    os.close(fds[0])
     rest: _Continuation = tail_of(data, _Continuation)
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
-    if not isinstance(start, wire.Start):
-        raise ConfigError(f"{path} is not a file of this worker")
+    assert isinstance(start, wire.Start)
     context.protected.rank_state.borrowed.extend(rest.records)
     context.protected.sources.borrowed = [read_image(data[a:b])[0] for a, b in rest.images]
-    return start, Page(rest.page_fd) if rest.page_fd >= 0 else None
+    return start, Page(fds[1]) if fds[1:] else None

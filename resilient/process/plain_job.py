@@ -18,15 +18,16 @@ from typing import Any
 import msgspec
 import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
+from resilient.adapter import CallPlace
+from resilient.adapter import registry as adapters
 from resilient.checks.recorder import Recorder, simplify_layers
 from resilient.data.loader import arguments_of
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
-from resilient.frameworks import accelerate, fabric
+from resilient.frameworks import fabric
 from resilient.loop.epochs import AlreadyReturned
 from resilient.patches import patch
 from resilient.protocol.check_records import TRIAL_SEED, Trial
@@ -45,11 +46,10 @@ def divert(trial: Trial, function: Callable[[Any], object], init_process_group: 
     job = PlainJob(trial)
     if trial.is_seeded:
         seed_rank(TRIAL_SEED, job.rank)
-    accelerate.begin_generation(job.device)
     if init_process_group:
         groups.join_from_environment(job.device)
     with groups.made_already() if init_process_group else nullcontext(), suppress(AlreadyReturned):
-        accelerate.renew_arguments()
+        adapters.begin_call(CallPlace(job.device, job.rank, 0))
         function(job)
     if dist.is_initialized():
         dist.barrier()
@@ -125,6 +125,7 @@ class PlainJob:
             yield epoch
 
     def protect(self, **objects: Any) -> None:
+        objects = adapters.declare(objects)
         for name, wrapped in objects.items():
             value = fabric.unwrap(wrapped)
             if isinstance(value, DataLoader):
@@ -160,17 +161,7 @@ class PlainJob:
         iterate = patch(type(loader), "__iter__", lambda _: batches)
 
     def adapt(self, trainer: Any, **objects: Any) -> None:
-        def protect(*_: Any) -> None:  # the trainer has created its optimizers by now
-            if not self._num_records and not found:
-                if hasattr(trainer, "fit_loop"):
-                    found.update({f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)})
-                    self.protect(model=trainer.lightning_module, **found, **objects)
-                else:
-                    found.update(optimizer=trainer.optimizer)
-                    self.protect(model=trainer.model_wrapped, **found, **objects)
-
-        found: dict[str, Any] = {}
-        register_optimizer_step_pre_hook(protect)
+        adapters.of_trainer(trainer).observe(trainer, lambda its: self.protect(**its, **objects))
 
     def commit(self) -> None:
         if self._is_made:

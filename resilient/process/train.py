@@ -30,11 +30,11 @@ from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 import torch
 
 from resilient import imports
+from resilient.adapter import registry as adapters
 from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
-from resilient.frameworks import accelerate
 from resilient.loop import sections
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
@@ -171,7 +171,7 @@ def train(
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
-                    accelerate.renew_arguments()
+                    adapters.begin_call(call.place)
                     with suppress(AlreadyReturned):
                         result = fn(Job(call), *args, **kwargs)
                     call.context.has_result = result is not None
@@ -565,6 +565,7 @@ class _Worker:
             exact=exact,
             parallel=parallel,
             trial=read_trial(),
+            resizing_option=settings.resizing_option,
             metrics=MetricsLog(settings.metrics_directory, say),
             node_directory=os.path.dirname(client.handover.directory),
         )
@@ -574,6 +575,7 @@ class _Worker:
         self._can_start_again = bool(client.handover.directory)
         # A call of the train function has come to `job.protect`, or only an abort prevented this.
         self._has_entered = False
+        self._has_called, self._calls_once = False, settings.new_processes
         self._rehearsed: Rehearsed | None = None  # until this process joins a generation
         self._rank = -1  # in the newest generation
         self._unseeded = unseeded.find()
@@ -590,7 +592,7 @@ class _Worker:
             BaseException: the error of the train function that has ended the job.
         """
         client, checkpoints = self._client, self._context.checkpoints
-        taken_over = new_process.continue_order(self._client.handover.state_file, self._context)
+        taken_over = new_process.continue_order(self._client.handover.continuation, self._context)
         gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
         gloo.freeze_gc_in_forked_children()
         fills.try_out()
@@ -626,7 +628,7 @@ class _Worker:
         if not self._init_process_group:
             say("--rehearse has no effect with init_process_group=False")
         elif self._rank < 0 and not client.has_order() and REHEARSAL.is_usable():
-            self._has_entered = True
+            self._has_entered = self._has_called = True
             client.page.act(Activity.REHEARSING)
             state = functools.partial(_state, exact=context.exact, parallel=None)
             self._rehearsed = rehearse(self._function, order, client.has_order, state, context)
@@ -650,6 +652,7 @@ class _Worker:
     def _open(self, *, reports: bool) -> None:
         """Begin to take orders. reports: tell the agent that this worker is ready."""
         client, context = self._client, self._context
+        new_process.restore_handlers()
         client.open()
         client.page.act(Activity.WAITING)
         if (checkpoints := context.checkpoints) is not None:
@@ -703,10 +706,7 @@ class _Worker:
         self._note_version(start.resume_point.version)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(client.take_lent_records())
-        if self._needs_new_process(start) and self._can_start_again:
-            may_retry = new_process.start_again(client, context, start, predecessor)
-            if not may_retry:  # the error of the train function ends the job
-                self._can_start_again = False
+        self._renew_if_needed(start, predecessor)
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
         self._error = None
         client.release()  # there is an order, so every rank has left its generation or is dead
@@ -725,6 +725,7 @@ class _Worker:
             call.seed_generators(self._unseeded, start.seed)
             if FILLS.is_usable():
                 call.fills.begin()
+            self._has_called = True
             self._function(call)
             call.finish()
         except BaseException as error:
@@ -749,6 +750,16 @@ class _Worker:
             if predecessor is not None:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
+
+    def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Leave the order to a new process, unless this one may call the train function."""
+        is_spent = self._has_called and (self._calls_once or adapters.need_new_process())
+        if (is_spent or self._needs_new_process(start)) and self._can_start_again:
+            arguments = self._client, self._context, start, predecessor
+            self._can_start_again = new_process.start_again(*arguments, with_all=is_spent)
+        # For the other reasons, the function may try it, and its error ends the job.
+        if is_spent and not self._can_start_again:
+            self._exit("the train function must not run twice in one process")
 
     def _needs_new_process(self, start: wire.Start) -> bool:
         if self._rehearsed is not None and self._rehearsed.has_other_device(start):
@@ -1027,8 +1038,8 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        device, has_mesh = self._context.device, self._context.protected.live.placement.has_mesh
-        free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=has_mesh)
+        device, is_cut = self._context.device, self._context.protected.live.placement.is_cut
+        free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=is_cut)
         self._client.leave()
 
     def _leave_groups(self) -> None:

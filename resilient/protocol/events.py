@@ -130,6 +130,7 @@ class WorkerRestored(Message, frozen=True):
     so that the events of the other ranks are equal and can be merged.
     timeout_s: see `WorkerReady`.
     inherited: the skipped steps in the checkpoint of an earlier start. Only rank 0 reports them.
+    has_own_checkpoints: the train function loads a checkpoint of its framework if it begins again.
     """
 
     worker: Worker
@@ -137,6 +138,7 @@ class WorkerRestored(Message, frozen=True):
     set_up_s: float | None = None
     timeout_s: float = 0.0
     inherited: StepSpans = ()
+    has_own_checkpoints: bool = False
 
 
 class WorkerStepped(Message, frozen=True):

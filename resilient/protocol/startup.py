@@ -75,6 +75,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         arenas_path: the file of the `NodeArenas`. "": the ranks do not use it.
         keeper_path: see `NodeArenas`.
         checks_finite: a state with NaN or new infinities counts as poisoned.
+        new_processes: no process calls the train function twice.
+        resizing_option: the option with which the number of ranks may change, or "".
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -85,21 +87,21 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     arenas_path: str = ""
     keeper_path: str = ""
     checks_finite: bool = False
+    new_processes: bool = False
+    resizing_option: str = ""
 
 
 class Handover(msgspec.Struct, frozen=True):
-    """The files that belong to one worker, and the way to continue it in a fresh interpreter.
+    """The files that belong to one worker.
 
     The train function removes the variable, because only one caller may speak to the agent.
 
     Attributes:
         directory: the temporary directory of this worker. "": there is none, so the worker cannot
-            continue in a fresh interpreter. The workers of a node share its parent.
+            continue in a new process. The workers of a node share its parent.
         local_rank: None for a spare.
         is_late: other processes of the job have already reached the train function.
-        command, start_directory: the command that runs the script in a fresh interpreter, and its
-            working directory.
-        state_file: the training state that the previous interpreter has left, or "".
+        continuation: the files that the last process of this worker has left; see new_process.py.
     """
 
     socket_fd: int
@@ -108,13 +110,11 @@ class Handover(msgspec.Struct, frozen=True):
     directory: str = ""
     local_rank: int | None = None
     is_late: bool = False
-    command: tuple[str, ...] = ()
-    start_directory: str = ""
-    state_file: str = ""
+    continuation: tuple[int, ...] = ()
 
     @property
-    def fds(self) -> tuple[int, int, int]:
-        return self.socket_fd, self.page_fd, self.stacks_fd
+    def fds(self) -> tuple[int, ...]:
+        return self.socket_fd, self.page_fd, self.stacks_fd, *self.continuation
 
 
 def as_variable(message: WorkerSettings | Handover) -> dict[str, str]:

@@ -77,6 +77,15 @@ class NetworkVariables(Message, frozen=True):
     values: dict[str, str]
 
 
+class Renew(Message, frozen=True):
+    """This process ends now. Let a new one continue as the same worker, with these variables.
+
+    The worker's end of its socket is attached, and then the files of `Handover.continuation`.
+    """
+
+    environment: dict[str, str]
+
+
 class ConnectToNextNode(Message, frozen=True):
     """Open a connection to the peer page of this rank. The answer is `NextNode`."""
 
@@ -253,6 +262,7 @@ FromWorker = Union[
     Imported,
     NetworkVariables,
     CollectiveFound,
+    Renew,
     ConnectToNextNode,
 ]
 FromAgent = Union[

@@ -138,6 +138,7 @@ class StateDivision(Enum):
     WHOLE = "whole"  # each rank has the whole state, as with DDP
     BY_RANK = "by rank"  # whole tensors differ between the ranks; see rank_shards.py
     MESH = "mesh"  # a mesh cuts the tensors, or puts them on different stages
+    FIXED = "fixed"  # a framework cuts them in its own way; see objects/shard.py
 
 
 class Placement(Struct, frozen=True):
@@ -168,6 +169,11 @@ class Placement(Struct, frozen=True):
     @property
     def has_mesh(self) -> bool:
         return self.division is StateDivision.MESH
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether a mesh or a framework says which shard each rank must have."""
+        return self.division in (StateDivision.MESH, StateDivision.FIXED)
 
     def state_copy(self, step: int, source: SourceName, num_sections: int) -> StateCopy:
         """Return the label of a copy of this part."""

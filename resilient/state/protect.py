@@ -145,10 +145,12 @@ class Protected:
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
         self.sections.include(resume_point.version)
-        for param in (params := registry.parameters.values()):
+        params = registry.parameters.values()
+        for param in () if registry.shards else params:  # a framework may keep buffers there
             param.grad = None
         num_trained = sum(its.numel() for its in params if its.requires_grad)
-        self.context.is_mostly_frozen = not mesh and 4 * num_trained < sum(
+        is_whole = not (mesh or registry.shards)
+        self.context.is_mostly_frozen = is_whole and 4 * num_trained < sum(
             map(Tensor.numel, params)
         )
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}

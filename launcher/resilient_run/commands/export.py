@@ -21,7 +21,7 @@ import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.state.encoding import Node, unpack
-from resilient.state.manifest import Manifest, OptimizerMetadata
+from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
 from resilient.state.moving.reshard import join
 from resilient.state.objects.nested import SEPARATOR
 from resilient.state.objects.values import content_of, load
@@ -131,6 +131,11 @@ class _Checkpoint:
         self._manifests = [read_manifest(path, self._index, shard) for shard in shards]
         self._metadata = [read_metadata(path, self._index, shard) for shard in shards]
         self._placement = self._manifests[0].placement
+        if self._placement.division is StateDivision.FIXED:
+            raise ConfigError(
+                "only the framework can join the shards of this checkpoint: start the job again, "
+                "and let the framework save the model"
+            )
         self.modules: dict[str, dict[str, str]] = {}
         for manifest in self._manifests:  # a pipeline stage has a part of the module's names
             for module, names in manifest.state_dicts.items():

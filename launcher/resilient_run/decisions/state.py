@@ -229,6 +229,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         doubted_step: the newest checkpoint that a rank could not use, or that a roll-back may have
             given up; 0 if there was none. Workers and agents still remember it. So up to this step,
             only a new look at the disk counts.
+        has_own_checkpoints: see `WorkerRestored`.
         is_young: the job has begun at step 0, and no node has reported a memory checkpoint.
         in_memory: the complete checkpoints in the memory of each node.
         resumed_from: the generation and the version of each resume point so far. All later versions
@@ -281,6 +282,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     damaged_steps: tuple[int, ...] = ()
     doubted_step: int = 0
     is_young: bool = False
+    has_own_checkpoints: bool = False
     in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
     resumed_from: tuple[tuple[int, Version], ...] = ()
     mismatch: Mismatch | None = None

@@ -137,8 +137,20 @@ def of_settings(
         arenas_path=f"/proc/{os.getpid()}/fd/{arenas.fd}" if options.arena != "no" else "",
         keeper_path=arenas.keeper_path,
         checks_finite=options.on_nan != "ignore",
+        new_processes=options.new_processes,
+        resizing_option=_resizing_option(options),
     )
     return startup.as_variable(settings)
+
+
+def _resizing_option(options: Options) -> str:
+    config = options.config
+    allows = {
+        "--nnodes MIN:MAX": config.min_nodes < config.max_nodes,
+        "--replace no": not config.replace,
+        "--min-world-size": config.min_world_size is not None,
+    }
+    return next((name for name, is_given in allows.items() if is_given), "")
 
 
 def _of_device(options: Options, slot: Slot) -> dict[str, str]:

@@ -148,7 +148,6 @@ class WorkerPool:
         self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
         self._delayed_spares: dict[Worker, tuple[asyncio.TimerHandle, ev.StartWorker]] = {}
         self._kill_when_forked: set[Worker] = set()
-        self._terminated: set[Worker] = set()
         self._may_persist = True
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self.rehearsals = Rehearsals(options, say)
@@ -299,15 +298,17 @@ class WorkerPool:
             to_come[0].cancel()
             self._see(ev.WorkerExited(effect.worker, -signal.SIGKILL, note="was never launched"))
             return
-        process = self.processes.get(effect.worker)
-        if process is not None and process.pidfd is None:
+        if (process := self.processes.get(effect.worker)) is None:
+            return
+        process.must_end = True
+        if process.pidfd is None:
             self._kill_when_forked.add(effect.worker)
-        elif process is not None:
+        else:
             process.kill()
 
     def _terminate(self, effect: ev.TerminateWorker) -> None:
         if effect.worker in self.processes:
-            self._terminated.add(effect.worker)
+            self.processes[effect.worker].must_end = True
             self.zygote.send(zg.SignalGroup(effect.worker.number, effect.signum))
 
     def _send(self, worker: Worker, message: wire.Message, fds: tuple[int, ...] = ()) -> None:
@@ -550,13 +551,15 @@ class WorkerPool:
         worker = Worker(self.options.node, number)
         process = self.processes[worker]
         self._on_worker(process)  # first handle the messages that the worker sent before it ended
-        del self.processes[worker]
         timer = self._zygote_timers.pop(worker, None)
         if timer is not None:
             timer.cancel()
-        self.loop.remove_reader(process.socket)
         if process.pidfd is not None:
             self.loop.remove_reader(process.pidfd)
+        if self._renew(process):
+            return
+        del self.processes[worker]
+        self.loop.remove_reader(process.socket)
         place = stacks.place_of_crash(process.logs.stacks) if status else ""
         notes = note, place and f"crashed at {place}", self._diagnose(process, status)
         event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
@@ -576,6 +579,20 @@ class WorkerPool:
         self._see(event)
         if not self.processes and self._all_gone is not None and not self._all_gone.done():
             self._all_gone.set_result(None)
+
+    def _renew(self, process: WorkerProcess) -> bool:
+        """Give a worker the new process that it has asked for. Return whether the worker lives on.
+
+        The old process is reaped by now, so its GPU is free, and its arena has no owner.
+        """
+        if process.renewal is None or process.must_end:
+            return False
+        try:
+            self.zygote.fork_again(process)
+        except OSError:  # the job replaces the worker like a dead one
+            return False
+        self._zygote_timers[process.worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+        return True
 
     def _diagnose(self, process: WorkerProcess, status: int) -> str:
         """Return notes for the user that help to find out why a worker has failed."""
@@ -631,7 +648,7 @@ class WorkerPool:
             # If all workers of an unmodified script are restarted, one of them may just have
             # reached a train function. It then takes the SIGTERM of this agent for a request to
             # stop the job.
-            case ev.DrainRequested() if process.worker not in self._terminated:
+            case ev.DrainRequested() if not process.must_end:
                 self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
             case wire.HandlesStop():
                 self._feed(nm.ScriptHandles(message.signums))

@@ -16,6 +16,7 @@ import signal
 import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,6 +29,13 @@ from resilient_run.zygote import zygote as zg
 
 SEND_TIMEOUT_S = 5.0
 END_TIMEOUT_S = 5.0
+
+
+class Renewal(NamedTuple):
+    """A `wire.Renew` with its files."""
+
+    environment: dict[str, str]
+    fds: list[int]
 
 
 @dataclass
@@ -43,6 +51,9 @@ class WorkerProcess:
         is_silent: its end of the socket is closed, so no message can come any more.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
         was_told_to_rehearse: see rehearsals.py.
+        request: that with which its first process was forked.
+        renewal: a new process continues as this worker when the present one has ended.
+        must_end: the agent has begun to end the worker, so it gets no new process.
     """
 
     worker: Worker
@@ -57,6 +68,9 @@ class WorkerProcess:
     is_silent: bool = False
     collective: str | None = None
     was_told_to_rehearse: bool = False
+    request: zg.Fork | None = None
+    renewal: Renewal | None = None
+    must_end: bool = False
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it
@@ -76,13 +90,16 @@ class WorkerProcess:
             WireError: the worker has sent something that is not a message.
         """
         try:
-            data = self.socket.recv(zg.MAX_DATAGRAM_BYTES)
+            data, fds, flags, _ = socket.recv_fds(self.socket, zg.MAX_DATAGRAM_BYTES, 3)
         except (BlockingIOError, ConnectionResetError):
             return None
         if not data:
             self.is_silent = True
             return None
         message = wire.decode_from_worker(data)
+        if isinstance(message, wire.Renew):
+            self.renewal = Renewal(message.environment, fds)
+            self.must_end |= bool(flags & socket.MSG_CTRUNC)  # no file descriptor was left
         return replace(message, worker=self.worker) if hasattr(message, "worker") else message
 
     def kill(self, signum: int = signal.SIGKILL) -> None:
@@ -108,9 +125,21 @@ class WorkerProcess:
         """Close the socket and the pidfd. The page stays open, because the next worker of the rank
         may need it."""
         self.socket.close()
-        if self.pidfd is not None:
-            os.close(self.pidfd)
-            self.pidfd = None
+        self.forget_process()
+
+    def forget_process(self) -> None:
+        """Close the files that belong to a process which has ended."""
+        for fd in self.pidfd, *(self.renewal.fds if self.renewal else ()):
+            if fd is not None:
+                os.close(fd)
+        self.pidfd = self.renewal = None
+
+
+def _open_stacks(logs: WorkerLogs) -> int:
+    try:
+        return os.open(logs.stacks, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    except OSError:  # the disk is full; start the worker anyway
+        return os.open(os.devnull, os.O_WRONLY)
 
 
 class ZygoteChannel:
@@ -154,17 +183,32 @@ class ZygoteChannel:
         request = zg.Fork(
             worker.number, dict(environment), logs.stdout, logs.stderr, local_rank, is_late
         )
-        try:
-            stacks_fd = os.open(logs.stacks, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        except OSError:  # the disk is full; start the worker anyway
-            stacks_fd = os.open(os.devnull, os.O_WRONLY)
+        stacks_fd = _open_stacks(logs)
         try:
             page = Page.create(f"worker-{worker.number}")
             self.send(request, [theirs.fileno(), page.fd, stacks_fd] if attach else [])
         finally:
             theirs.close()
             os.close(stacks_fd)
-        return WorkerProcess(worker, slot, page, logs, ours, observed=attach)
+        return WorkerProcess(worker, slot, page, logs, ours, observed=attach, request=request)
+
+    def fork_again(self, process: WorkerProcess) -> None:
+        """Ask for the new process of a worker with a `renewal`. See `fork` for the rest."""
+        assert process.request is not None and process.renewal is not None
+        variables, (theirs, *continuation) = process.renewal
+        request = replace(
+            process.request,
+            environment=process.request.environment | variables,
+            local_rank=process.slot.local_rank if process.slot else None,
+            is_late=True,
+        )
+        stacks_fd = _open_stacks(process.logs)
+        try:
+            self.send(request, [theirs, process.page.fd, stacks_fd, *continuation])
+        finally:
+            os.close(stacks_fd)
+        process.forget_process()
+        process.pid = None
 
     def fork_writer(self, memory_fd: int) -> socket.socket:
         """Ask the zygote for a writer process. Return a socket that reads EOF when it exits."""

@@ -41,7 +41,7 @@ from resilient.protocol.page import Page
 from resilient.stderr import write
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
-from resilient_run.zygote.zygote import Launch, command_of, die_with_parent, set_first_path
+from resilient_run.zygote.zygote import Launch, die_with_parent, set_first_path
 
 STACKS_SIGNAL = signal.SIGRTMIN + 4
 """On this signal, a worker writes the stacks of all threads. faulthandler does this in C, so it
@@ -56,7 +56,7 @@ def run(launch: Launch, handover: startup.Handover) -> int:
     Returns:
         The exit code: 0 after a normal end, 1 after an exception. SystemExit is not caught.
     """
-    _set_up_observation(launch, handover)
+    _set_up_observation(handover)
     # All workers have inherited the same random state. Seed the generators again, as if each worker
     # were a new process. Python seeds its own generator at each fork.
     sys.modules["torch"].default_generator.seed()
@@ -87,11 +87,9 @@ def run_spawned() -> None:
     launch = Launch(kind, target, tuple(arguments), "spawn", numa_binding=numa_binding)
     handover = startup.take_handover()
     assert handover is not None
-    local_rank = os.environ.get("LOCAL_RANK")  # a former spare has one now
-    handover = replace(handover, local_rank=int(local_rank) if local_rank else None)
     if not getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, "")  # set_first_path replaces this entry
-    _set_up_observation(launch, handover)
+    _set_up_observation(handover)
     with contextlib.suppress(ImportError):  # the interpreter of PYTHON_EXEC may have no torch
         _count_optimizer_steps(handover)
     sys.exit(_run_script(launch, handover))
@@ -113,19 +111,19 @@ def _watch_preamble(handover: startup.Handover) -> None:
 # ---------------------------------------------------------------- what the agent observes
 
 
-def _set_up_observation(launch: Launch, handover: startup.Handover) -> None:
+def _set_up_observation(handover: startup.Handover) -> None:
     """Install the handlers, and leave the completed handover for `@resilient.train`."""
+    if handover.continuation:
+        from resilient.process.new_process import outlast_stop_signals
+
+        outlast_stop_signals()
     for fd in handover.fds:
         os.set_inheritable(fd, False)
     faulthandler.enable(file=handover.stacks_fd, all_threads=True)
     faulthandler.register(STACKS_SIGNAL, file=handover.stacks_fd, all_threads=True)
     _end_children_with_worker()
-    handover = replace(
-        handover,
-        directory=handover.directory if scratch.use_in_this_process(handover.directory) else "",
-        command=tuple(command_of(launch)),
-        start_directory=os.readlink("/proc/self/cwd"),  # works even if it has been deleted
-    )
+    if not scratch.use_in_this_process(handover.directory):
+        handover = replace(handover, directory="")
     os.environ.update(startup.as_variable(handover))
 
 

@@ -58,7 +58,14 @@ from resilient_run.lifeline import Lifeline
 from resilient_run.zygote import scratch, store_process
 from resilient_run.zygote.hugepages import collapse_heap
 
-DEFAULT_PRELOAD = ("torch", "torch.distributed", "torch._dynamo", "resilient.process.train")
+DEFAULT_PRELOAD = (
+    "torch",
+    "torch.distributed",
+    "torch._dynamo",
+    "resilient.process.train",
+    "resilient.frameworks.accelerate",
+    "resilient.frameworks.fabric",
+)
 WRITER_MODULE = "resilient_run.helpers.writer_process"
 NODE_TEST_MODULE = "resilient_run.helpers.node_test"
 MAX_DATAGRAM_BYTES = 200_000
@@ -112,10 +119,10 @@ class Fork(msgspec.Struct, frozen=True, tag=True):
     """Start a worker.
 
     The worker's socket, progress page and stacks file are attached as file descriptors. A command
-    gets none of them.
+    gets none of them. Further files are those of `Handover.continuation`.
 
     Attributes:
-        number: the number of the worker. It is never used again in the job.
+        number: the number of the worker. No other worker of the job gets it.
         environment: variables to set in addition to those of the zygote. None removes a variable.
         stdout, stderr: files to append the output to. "" keeps the stream of the agent.
         local_rank, is_late: see `Handover`.
@@ -306,6 +313,7 @@ class _Successor:
 _WITHOUT_THREADS = {
     "OPENBLAS_NUM_THREADS": "1",
     "JE_ARROW_MALLOC_CONF": "background_thread:false",  # for pyarrow, which transformers imports
+    "PYTORCH_NVML_BASED_CUDA_CHECK": "1",  # `torch.cuda.is_available()` would start the driver
 }
 """Variables that keep libraries from starting threads when they are imported."""
 
@@ -753,11 +761,10 @@ class _Zygote:
             launch = self.launch
             if launch.kind == "command":
                 os.execvp(launch.target, [launch.target, *launch.arguments])
-            socket_fd, page_fd, stacks_fd = fds
+            socket_fd, page_fd, stacks_fd, *continuation = fds
             directory = scratch.of_worker(launch.scratch, request.number)
-            handover = Handover(
-                socket_fd, page_fd, stacks_fd, directory, request.local_rank, request.is_late
-            )
+            place = directory, request.local_rank, request.is_late
+            handover = Handover(socket_fd, page_fd, stacks_fd, *place, tuple(continuation))
             if launch.forks:
                 return handover
             for fd in fds:

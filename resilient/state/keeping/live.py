@@ -103,7 +103,7 @@ class LiveState:
 
         Ranks with whole tensors may make local steps, which must not wait for each other.
         """
-        return self.placement.has_mesh and self.placement.num_shards > 1
+        return self.placement.is_cut and self.placement.num_shards > 1
 
     def has_step(self, step: int) -> bool:
         """Return whether this process has the state of a step."""

@@ -15,6 +15,7 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from resilient.protocol.anomalies import Poison
+from resilient.protocol.model import ResumeKind
 from resilient.state.encoding import decode, encode
 from resilient.state.finite import NAN, Scan
 from resilient.state.gather import gather_distinct
@@ -47,7 +48,8 @@ class PoisonCheck(Replicated):
         """Accept the restored infinities, if this start has made no step yet. Collective."""
         point, committed = self._context.resume_point, self._live.committed
         self.refused = self.at_start = None
-        if self.is_on and committed is not None and (point.is_start or not point.step):
+        is_initial = not point.step or point.kind is ResumeKind.INITIAL
+        if self.is_on and committed is not None and (point.is_start or is_initial):
             self.accepted.update(grades := Scan(committed.tensors()).grades())
             self.at_start = _first(point.step, grades, self.accepted)
             self.share()

@@ -114,7 +114,7 @@ class Replicas:
         placement, registry = live.placement, live.registry
         if registry is None or live.committed is None or placement.num_shards == context.world_size:
             return
-        if not (placement.has_mesh or live.keeps_copy or context.verify_every):
+        if not (placement.is_cut or live.keeps_copy or context.verify_every):
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.errors import CheckpointError
+from resilient.errors import CheckpointError, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.keeping.changes import ScriptChanges
@@ -19,8 +19,8 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.sources import LoadedParts, Sources, StateSource, copies_in
-from resilient.state.manifest import Placement
-from resilient.state.moving.restore import Holdings, RankOptions, Restoration
+from resilient.state.manifest import Placement, StateDivision
+from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, find_owners
@@ -75,12 +75,14 @@ class Resumption:
         link = Link(None) if group is None else Link.of(group)
         link = link._replace(confirm=confirm, progress=context.progress)
         is_initial, on_disk = point.kind is ResumeKind.INITIAL, self._placement_on_disk()
+        if on_disk and on_disk.division is StateDivision.FIXED and not registry.shards:
+            raise ConfigError(OTHER_DIVISION)
         old_id = None if is_initial else (on_disk or point).sharding_id
         if point.kind is not ResumeKind.MEMORY:
             self._sources.give_up()
             self._sweep()  # before the state is read
         if is_initial:  # other ranks have step 0 after the next collective
-            rank_state.begin()
+            rank_state.begin(point.step)
         registry, owners = self._find_owners(registry, on_disk)
         place = msgspec.structs.replace(place, owners=owners)
         restoration = Restoration(registry, place, old_id, context.rank, group, link)
@@ -104,6 +106,9 @@ class Resumption:
             restoration.begin()
         else:
             self._restore(restoration, holdings, predecessor)
+            for shard in registry.shards.values():
+                shard.restored()
+                confirm()
         self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
@@ -131,7 +136,8 @@ class Resumption:
         On a mesh, the layouts say which ranks have a module, and its optimizer follows it.
         """
         objects, is_sharded = registry.objects, registry.is_sharded
-        owners = find_owners(registry.of_rank if is_sharded else objects, self._context.peers())
+        names = registry.of_rank if is_sharded or registry.shards else objects
+        owners = find_owners(names, self._context.peers())
         if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
             registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
         # The restore adds the names of the old state.

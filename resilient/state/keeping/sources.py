@@ -80,7 +80,7 @@ class Sources:
     """All sources of this process.
 
     Attributes:
-        borrowed: parts that idle processes, or the program before this one, have given to this
+        borrowed: parts that idle processes, or the process before this one, have given to this
             process. They are kept until the next restore.
     """
 
@@ -123,8 +123,15 @@ class Sources:
             holdings.copies = {label: read for label, read in copies if resume_point.is_in(label)}
         return holdings
 
-    def parts(self) -> list[Part]:
-        """Return the borrowed parts and then the own one, which would end with this program."""
+    def parts(self, *, trusts_arena: bool = False) -> list[Part]:
+        """Return the borrowed parts and then the own one, which would end with this process.
+
+        Args:
+            trusts_arena: leave the own shard out if it outlives this process in the arena.
+        """
+        arena, is_shard = self._context.arena, self._live.placement.num_shards > 1
+        if trusts_arena and is_shard and arena is not None and arena.is_sealed():
+            return list(self.borrowed)
         own = [self._own.open(label) for label in self._own.labels() if label.is_live]
         return [*self.borrowed, *own]
 

@@ -32,7 +32,8 @@ from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
 from resilient.state.blocks.storages import is_own_memory
 from resilient.state.encoding import decode, encode
-from resilient.state.gather import gather, gather_distinct
+from resilient.state.fingerprint import digest_of
+from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.manifest import Entry, Manifest, Mesh, Placement, StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
@@ -57,6 +58,12 @@ from resilient.state.small.rank_state import (
     without_generators,
 )
 from resilient.state.snapshot import StateSnapshot, on_device
+
+OTHER_DIVISION = (
+    "the state was divided in another way, and the shards of this framework cannot be cut again: "
+    "use the same model, parallelism and number of ranks, or load a checkpoint of the framework "
+    "with a new --checkpoint-dir"
+)
 
 
 class RankOptions(NamedTuple):
@@ -186,12 +193,29 @@ class Restoration:
             self.placement = divide(
                 place, StateDivision.MESH, self.shards, rank, self._layouts.digest
             )
+        elif registry.shards:
+            self._divide_as_declared()
         self._old_division: StateDivision | None = None  # see `_Report`
         self.old_owners: Owners = {}
         self.options: list[RankOptions] = []
         self.had_no_replicas = self.reads_memory = self.reads_arena = False
         self._reports: list[_Report] = []
         self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
+
+    def _divide_as_declared(self) -> None:
+        """Take the shards that a framework has made. Collective."""
+        registry, rank = self._registry, self._rank
+        declared = registry.shards.values()
+        numbers = [-1 - rank if its.number is None else its.number for its in declared]
+        entries = ((key, registry.entries[key]) for key in registry.parameters)
+        form = [its.layout for its in declared], [(k, its.shape, its.axes) for k, its in entries]
+        own = [digest_of(encode([numbers, form]))]
+        digests = [its for (its,) in (gather_words(own, self._group) if self._has_peers else [own])]
+        indexes = {its: index for index, its in enumerate(dict.fromkeys(digests))}
+        self.shards, digest = [indexes[its] for its in digests], digest_of(encode(digests))
+        self.placement = divide(self.placement, StateDivision.FIXED, self.shards, rank, digest)
+        if self._old_id not in (None, self.placement.sharding_id):
+            raise ConfigError(OTHER_DIVISION)
 
     @property
     def _orders(self) -> list[int]:
@@ -232,7 +256,7 @@ class Restoration:
         optimizers = len(self._registry.hooked), self._orders
         labels = tuple(map(msgspec.structs.astuple, holdings.copies))
         division = None
-        if self._old_id and not self.placement.has_mesh and labels:
+        if self._old_id and not self.placement.is_cut and labels:
             part = next(iter(holdings.copies.values()))()
             division = part.manifest.placement.division
         own = _Report(
@@ -261,7 +285,7 @@ class Restoration:
         was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
         self.had_no_replicas = was_alone or self._old_division is StateDivision.MESH
         first = self._reports[0]
-        for rank, its in enumerate(() if self.placement.has_mesh else self._reports):
+        for rank, its in enumerate(() if self.placement.is_cut else self._reports):
             if its.num_optimizers != first.num_optimizers:
                 raise ConfigError(
                     f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
@@ -415,7 +439,7 @@ class Restoration:
     ) -> Part:
         """Return the old part with which this rank continues, if nothing has to be cut."""
         wanted, memory_for = self.shards, partial(self._memory_for, holdings)
-        if not self.placement.has_mesh:
+        if not self.placement.is_cut:
             heirs = {}
             if self._old_id and len(chosen) != len(self.shards):
                 self._share_owners(parts)

@@ -20,6 +20,7 @@ from resilient.imports import is_script_module
 from resilient.state.objects.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
 from resilient.state.objects.plain import State, has_state_dict
 from resilient.state.objects.protectable import Protectable, Replicated
+from resilient.state.objects.shard import shards_in
 from resilient.state.objects.values import is_plain_object
 from resilient.torch_private.tensors import submodules
 
@@ -27,6 +28,16 @@ SEPARATOR = "/"
 """Joins the parts of such a name. A dot ends the name of an object in the key of a tensor."""
 
 _LIFTED = (nn.Module, Optimizer, LRScheduler, GradScaler, Protectable)
+
+
+def with_parts(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the objects, and those parts of each `Shard` that are not among them."""
+    found = dict(objects)
+    for name, shard in shards_in(objects).items():
+        for key, part in shard.parts().items():
+            if part is not None and not any(part is its for its in found.values()):
+                found[f"{name}{SEPARATOR}{key}"] = part
+    return found
 
 
 def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, OptimizerMetadata, ParameterGroup, Scope, entry_of
 from resilient.state.objects.protectable import Protectable, Replicated
+from resilient.state.objects.shard import OptimizerView
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
@@ -386,7 +387,8 @@ class KeptGradients(Replicated):
     NAME = "job.gradients"
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
-        self._optimizers = optimizers
+        # The gradients behind a view are buffers of its framework.
+        self._optimizers = [its for its in optimizers if not isinstance(its, OptimizerView)]
         self._has_marked = False
 
     def _params(self) -> list[Tensor]:
@@ -412,7 +414,7 @@ class KeptGradients(Replicated):
 
 
 def _copy_of(group: dict[str, Any]) -> dict[str, Any]:
-    return group | {"params": list(group["params"])}
+    return {**group, "params": list(group["params"])}
 
 
 def _without_params(group: dict[str, Any]) -> dict[str, Any]:

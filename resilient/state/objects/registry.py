@@ -28,6 +28,7 @@ from resilient.state.objects.fills import allocate, take_over
 from resilient.state.objects.modules import BufferSlot, ProtectedModule
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
+from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import (
@@ -68,6 +69,7 @@ class ProtectedObjects:
         parameters: each parameter once, under its first name. The parameters of modules come before
             the tensors of `declared`, and those that only an optimizer has come last.
         declared: the `Protectable` objects of the script, by name.
+        shards: those of them that are a `Shard`.
         entries: of the parameters, and of the buffers as they were at `job.protect`.
         always: keys of buffers that change without increasing their version counter.
         aliases: for each further name of a tied parameter, its name in `parameters`.
@@ -93,6 +95,7 @@ class ProtectedObjects:
         # A tensor gets its first name, which must be the same on all ranks.
         self.objects = dict(sorted(objects.items(), key=lambda item: item[0] in self.of_some))
         self.is_sharded = sharded
+        self.shards = shards_in(objects)
         self.parameters: Tensors = {}
         self.aliases: dict[str, str] = {}
         self._names: dict[int, str] = {}  # of parameters, by id
@@ -104,7 +107,7 @@ class ProtectedObjects:
         self._modules: dict[str, ProtectedModule] = {}
         self._buffers: dict[str, BufferSlot] = {}
         self._others: list[tuple[str, Protectable | LRScheduler | Optimizer]] = []
-        self._claimed: set[int] = set()
+        self._claimed = derived_ids(objects)
         self._hooked: list[Optimizer] = []
         self._all_optimizers: dict[str, ProtectedOptimizer] = {}  # also those with their own format
         for name, value in self.objects.items():
@@ -317,7 +320,7 @@ class ProtectedObjects:
 
     def _check(self, tensor: Tensor, key: str) -> None:
         check_tensor(tensor, key)
-        if not self.is_sharded and hasattr(tensor, "device_mesh"):
+        if not (self.is_sharded or self.shards) and hasattr(tensor, "device_mesh"):
             raise ConfigError(
                 f"{key} is a {type(tensor).__name__}, but FSDP2 has not sharded it over all ranks: "
                 "say which meshes are allowed with "

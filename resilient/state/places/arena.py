@@ -351,6 +351,11 @@ class Arena:
                 return True
         return not sealed.is_intact()
 
+    def is_sealed(self) -> bool:
+        """Return whether another process could take the part over if this one ended now."""
+        records = self._node.records()
+        return self._index in records and records[self._index].is_sealed
+
     def _locate(self, tensors: Tensors) -> tuple[dict[str, _Location], dict[int, Block]]:
         gpu.unmap_unused()
         extents = self.move_in(tensors)

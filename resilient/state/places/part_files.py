@@ -22,7 +22,7 @@ module follows its specification, https://github.com/huggingface/safetensors#for
 from __future__ import annotations
 
 import mmap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import product
 from math import gcd, prod
@@ -221,12 +221,18 @@ class PartImage:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
         self._add([as_tail(_ImageTable(part.manifest.placement.shard, self.files, attachment))])
 
-    def write(self, file: BinaryIO) -> tuple[int, int]:
-        """Append the image to a file, and return its start and its end there."""
+    def write(self, file: BinaryIO, progress: Callable[[], None] = lambda: None) -> tuple[int, int]:
+        """Append the image to a file, and return its start and its end there.
+
+        Args:
+            progress: is called after each chunk.
+        """
         start = file.tell() + -file.tell() % _ALIGNMENT
         for position, piece in self.pieces:
             file.seek(start + position)
-            file.writelines(chunks_of([piece]))
+            for chunk in chunks_of([piece]):
+                file.write(chunk)
+                progress()
         return start, start + self.num_bytes
 
     def _add(self, pieces: Sequence[Piece]) -> tuple[int, int]:

@@ -575,13 +575,13 @@ class RankState:
 
     # ------------------------------------------------------------ at the beginning of a generation
 
-    def begin(self) -> None:
-        """Take the current values as those of step 0."""
+    def begin(self, step: int = 0) -> None:
+        """Take the current values as those of the first step."""
         self._differing, self.epoch_start, self._within_step = frozenset(), None, []
         self.of_loaders = {}
         self._committed = self._record(self._first, True)
-        self._store(0, self._committed)
-        self._forget_other_steps(0)
+        self._store(step, self._committed)
+        self._forget_other_steps(step)
 
     def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's newest record of a step, from this process or from its predecessor.

@@ -97,6 +97,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     add("--steps", type=int, default=40, metavar="N", help="steps of each run (default: 40)")
     add("--fixed-size", action="store_true", help="leave out the run on fewer ranks")
     add("--timeout", type=float, default=900, metavar="SECONDS", help="of a run (default: 900)")
+    add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
     add("script", metavar="SCRIPT", help="a script with @resilient.train")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script")
     parser.set_defaults(command=_check)
@@ -105,7 +106,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 def _check(options: argparse.Namespace) -> int:
     if options.nproc_per_node < 2 or options.steps < MIN_STEPS:
         raise ConfigError(f"a check needs at least 2 ranks and {MIN_STEPS} steps")
-    if not os.path.isfile(options.script):
+    if not options.module and not os.path.isfile(options.script):
         raise ConfigError(f"the script {options.script!r} does not exist")
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the run ends, too
     try:
@@ -149,6 +150,7 @@ class Checkup:
         stop_step = steps[len(steps) // 2 | 1]  # odd, and so seldom the beginning of an epoch
         stopped = msgspec.structs.replace(self._trial, stop_step=stop_step)
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
+        self._options.fixed_size |= reference.headings[0].is_fixed
         if not self._options.fixed_size:
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
         if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
@@ -349,7 +351,8 @@ class Checkup:
         environment[VARIABLE] = msgspec.json.encode(trial).decode()
         arguments = [
             *("--standalone", f"--nproc-per-node={self._num_ranks}", f"--log-dir={logs}", *more),
-            *(os.path.abspath(options.script), *options.arguments),
+            *(["-m", options.script] if options.module else [os.path.abspath(options.script)]),
+            *options.arguments,
         ]
         if trial.stop_step is not None:  # the disk may be slow, and no scheduler is waiting
             arguments.insert(0, f"--shutdown-timeout={min(options.timeout, 1e6):.0f}")

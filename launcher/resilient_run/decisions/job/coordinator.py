@@ -521,6 +521,7 @@ def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
 @_of_ranks
 def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
     draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
+    draft.set(has_own_checkpoints=event.has_own_checkpoints)
     _note_timeout(draft, event.timeout_s)
 
 

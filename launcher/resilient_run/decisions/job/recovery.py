@@ -521,6 +521,7 @@ def _without_resume_point(
         return GiveUp(state.roll_back) if has_begun else None
     if not any(isinstance(fault.anomaly, Spike) for fault in state.recovery.faults):
         may_begin_again |= _has_no_good_step(state)
+    may_begin_again |= state.has_own_checkpoints and not state.doubts_disk
     return None if may_begin_again else _without_state(state, found.held)
 
 

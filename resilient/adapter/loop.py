@@ -29,20 +29,23 @@ class OpenSection(Protocol):
 class Loop(Protocol):
     """A call of the train function, as a framework with its own training loop sees it.
 
-    An adapter makes a loader, protects the state, and commits each step. After the batches of an
-    epoch, it calls `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks
-    must make the same calls.
+    An adapter protects the state, and commits each step. It may keep the framework's loader, and
+    protect its position. Or it calls `make_loader`. After the batches of an epoch, it then calls
+    `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks must make the
+    same calls.
 
     Attributes:
         is_start: an earlier start of the job has made the restored step. The script may have other
             settings now, and these count.
         is_repeated: the train function was called before, also in an earlier start.
+        resizing_option: the option with which the number of ranks may change, or "".
     """
 
     device: torch.device
     world_size: int
     is_start: bool
     is_repeated: bool
+    resizing_option: str
 
     @property
     def first_world_size(self) -> int:
@@ -64,6 +67,11 @@ class Loop(Protocol):
     def is_after_batches(self) -> bool:
         """Whether `end_batches` was called, and `end_epoch` not yet."""
 
+    @property
+    def goes_back(self) -> bool:
+        """Whether the user gives up the steps after the restored one, as with `--resume-from`. Ask
+        before `protect`."""
+
     def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
         """Return the same value on all ranks, and in all calls of this start. Collective.
 
@@ -80,6 +88,18 @@ class Loop(Protocol):
 
     def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
         """Continue from a checkpoint of the framework, after so many steps of this epoch."""
+
+    def use_checkpoints(self, newest_step: int, load: Callable[[], int]) -> None:
+        """Let the job continue from the framework's checkpoints whenever it has nothing newer.
+
+        Call this before `protect`, in each call of the train function.
+
+        Args:
+            newest_step: that of the checkpoint which the framework would load, or -1. It must be
+                the same on all ranks.
+            load: loads this checkpoint if there is one, and returns its step, or 0. It is called
+                only if the job needs it. The job then counts its steps from there.
+        """
 
     def protect(self, objects: dict[str, Any]) -> None:
         """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""

@@ -1,0 +1,45 @@
+"""The public interface for adapters of training frameworks. Begin to read at base.py.
+
+docs/frameworks/adapters.md shows how to write an adapter. Ours use only the names of this module
+and of `resilient.adapter.data`, and a contract in pyproject.toml holds them to it.
+"""
+
+from __future__ import annotations
+
+from resilient.adapter.base import Adapter, CallPlace, check_release
+from resilient.adapter.loop import Loop, OpenSection
+from resilient.devices.timeouts import note as note_timeout
+from resilient.errors import ConfigError
+from resilient.imports import is_script_module
+from resilient.patches import around, patch
+from resilient.private_names import Feature, Names, require
+from resilient.state.gather import gather
+from resilient.state.objects.plain import Attributes, Fields
+from resilient.state.objects.protectable import Protectable, Replicated
+from resilient.state.objects.shard import OptimizerView, Shard
+from resilient.state.objects.values import dump, load
+
+__all__ = [
+    "Adapter",
+    "Attributes",
+    "CallPlace",
+    "ConfigError",
+    "Feature",
+    "Fields",
+    "Loop",
+    "Names",
+    "OpenSection",
+    "OptimizerView",
+    "Protectable",
+    "Replicated",
+    "Shard",
+    "around",
+    "check_release",
+    "dump",
+    "gather",
+    "is_script_module",
+    "load",
+    "note_timeout",
+    "patch",
+    "require",
+]

@@ -1,0 +1,100 @@
+"""The methods with which the job calls an adapter. loop.py has the other direction."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+
+from resilient.adapter.loop import Loop
+from resilient.data.interfaces import Hooks
+from resilient.data.loader import JobLoader
+from resilient.errors import ConfigError
+
+
+class CallPlace(NamedTuple):
+    """The device and the rank of a call of the train function, and the step that it restores."""
+
+    device: torch.device
+    rank: int
+    step: int
+
+
+class Adapter:
+    """Base class of the code that makes a framework recoverable. Override only what you need.
+
+    A package registers its subclass as an entry point in the group "resilient.adapters". The name
+    of the entry point is that of a module. Once the script has imported this module, the process
+    creates one object of the subclass, without arguments.
+    """
+
+    def begin_call(self, place: CallPlace) -> None:
+        """Reset what the framework remembers of the last call of the train function.
+
+        This also runs before the first call. `place` has a `device`, a `rank` and a `step`.
+        """
+
+    def end_call(self) -> None:
+        """Release the objects of a call that has ended. Other ranks may be dead."""
+
+    def needs_new_process(self) -> bool:
+        """Return whether the last call has left global state that `begin_call` does not reset.
+
+        The rank then continues in a new process, as with `--new-processes`. Prefer this to a reset
+        of private names.
+        """
+        return False
+
+    def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of `job.protect`, with a `Shard` in place of the framework's state.
+
+        Raises:
+            ConfigError: the framework has a setting that the adapter does not support.
+        """
+        return objects
+
+    def unwrap(self, value: Any, first_world_size: int) -> Any:
+        """Return the object of torch in a wrapper of the framework, and all else as it is."""
+        return value
+
+    def own_objects(self, loop: Loop) -> dict[str, Any]:
+        """Return objects that `job.protect` must add to those of the script. Collective."""
+        return {}
+
+    def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
+        """Prepare the framework for a new result of `job.loader`."""
+
+    def matches(self, trainer: Any) -> bool:
+        """Return whether `job.adapt(trainer)` is meant for this adapter."""
+        return False
+
+    def adapt(self, loop: Loop, trainer: Any) -> None:
+        """Make a trainer protect its state, commit its steps, and continue at `loop.step`."""
+        raise NotImplementedError
+
+    def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
+        """Take the place of `adapt` in the run of `resilient check` that uses plain torch.
+
+        Call `record` once before the first optimizer step. Give it the modules and the optimizers
+        under the names that `adapt` uses, and change nothing.
+        """
+        raise NotImplementedError
+
+
+def check_release(module: str, oldest: tuple[int, int], end: tuple[int, int]) -> None:
+    """Check the `__version__` of an imported module.
+
+    Args:
+        oldest, end: the oldest release that is supported, and the first one that is not.
+
+    Raises:
+        ConfigError: the release is not supported.
+    """
+    version = str(getattr(sys.modules[module], "__version__", "0"))
+    release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+    if not oldest <= release < end:
+        wanted = f"{module}>={oldest[0]}.{oldest[1]},<{end[0]}.{end[1]}"
+        raise ConfigError(f"{module} {version} is not supported: install '{wanted}'")

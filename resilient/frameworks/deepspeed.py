@@ -1,0 +1,218 @@
+"""DeepSpeed's engine with ZeRO 1, 2 or 3 as a `Shard`.
+
+The shard has the master weights and the optimizer state of its rank. The parameters of the module
+follow from the master weights of all ranks, so a restore computes them again.
+
+DeepSpeed keeps process groups, counters and whole modules in private global variables. So no
+process runs it twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import deepspeed
+import torch
+from deepspeed.ops.adam import DeepSpeedCPUAdam
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from resilient.adapter import (
+    Adapter,
+    ConfigError,
+    OptimizerView,
+    Replicated,
+    Shard,
+    around,
+    patch,
+    require,
+)
+from resilient.adapter.data import FrameworkLoader, JobLoader
+from resilient.frameworks.names import DEEPSPEED, require_release
+
+_COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
+_OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+
+
+class DeepSpeedSupport(Adapter):
+    """Lets `job.protect` take an engine."""
+
+    def needs_new_process(self) -> bool:
+        return deepspeed.comm.comm.cdb is not None  # Accelerate also imports it without a use
+
+    def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
+        engines = {
+            k: its for k, its in objects.items() if isinstance(its, deepspeed.DeepSpeedEngine)
+        }
+        for engine in engines.values():
+            _check_engine(engine)
+            _check_accumulation(engine, objects)
+        inside = {id(part) for engine in engines.values() for part in _parts_of(engine)}
+        rest = {name: its for name, its in objects.items() if id(its) not in inside}
+        for name in sorted(rest.keys() - engines.keys()):
+            _check_other(name, rest[name])
+        return rest | {name: EngineShard(its) for name, its in engines.items()}
+
+
+def _parts_of(engine: Any) -> list[Any]:
+    return [engine.module, engine.optimizer, engine.optimizer.optimizer, engine.lr_scheduler]
+
+
+class EngineShard(Shard):
+    """The state of an engine on this rank."""
+
+    def __init__(self, engine: Any) -> None:
+        self._engine, self._zero = engine, (zero := engine.optimizer)
+        self._divides_weights = engine.zero_optimization_partition_weights()
+        if self._divides_weights:
+            masters: list[list[Tensor]] = [[] for _ in zero.optimizer.param_groups]
+            for index, flat in enumerate(zero.fp32_partitioned_groups_flat):
+                masters[zero.sub_group_to_group_id[index]].append(flat)
+            self._groups = zero.fp16_groups
+        else:
+            masters = [[flat] for flat in zero.single_partition_of_fp32_groups]
+            self._groups = zero.round_robin_bit16_groups
+        # A flat partition has the same size whatever the order of its parameters is.
+        names = {id(param): name for name, param in engine.module.named_parameters()}
+        order = [[names.get(id(param)) for param in group] for group in self._groups]
+        self.layout = f"ZeRO {int(engine.zero_optimization_stage())} {order}"
+        self._view = OptimizerView(zero.optimizer, masters)
+        patch(zero, "step", around(self._view.update))
+
+    def parts(self) -> dict[str, Any]:
+        scheduler = self._engine.lr_scheduler
+        if scheduler is not None and not isinstance(scheduler, LRScheduler):
+            scheduler = _OwnScheduler(scheduler)
+        return {"module": self._engine.module, "optimizer": self._view, "scheduler": scheduler}
+
+    def derived(self) -> Iterable[Tensor]:
+        if self._divides_weights:  # the frozen parameters come from the set-up
+            return list(self._engine.module.parameters())
+        return [param for group in self._groups for param in group]
+
+    def restored(self) -> None:
+        zero = self._zero
+        if isinstance(zero.optimizer, DeepSpeedCPUAdam):
+            _count_steps(zero.optimizer)
+        if not self._divides_weights:
+            zero.update_lp_params()
+            return
+        zero._partition_all_parameters()  # a gathered parameter would keep its first values
+        for index in range(len(self._groups)):
+            zero._reassign_or_swap_out_partitioned_parameters(index)
+        if zero.persistent_parameters:
+            zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
+
+    def state_dict(self) -> dict[str, Any]:
+        scaler = vars(self._zero.loss_scaler)
+        return {
+            "counters": {name: getattr(self._engine, name) for name in _COUNTERS},
+            "scaler": {name: scaler[name] for name in _OF_SCALER if name in scaler},
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self._engine).update(state["counters"])
+        vars(self._zero.loss_scaler).update(state["scaler"])
+
+
+def _count_steps(adam: Any) -> None:
+    """Make the restored number of steps with one element that belongs to no model.
+
+    The C++ code keeps the powers of the betas as running products. After a jump in the step, it
+    would compute them with `pow`, which rounds differently.
+    """
+    num_steps = max((int(its.get("step", 0)) for its in adam.state.values()), default=0)
+    betas, tensors = adam.param_groups[-1]["betas"], torch.zeros(4, 1, device="cpu").unbind()
+    for step in range(1, num_steps + 1):
+        adam.ds_opt_adam.adam_update(adam.opt_id, step, 0.0, *betas, 1.0, 0.0, True, *tensors)
+
+
+class _OwnScheduler(Replicated):
+    """A scheduler of DeepSpeed. Its own state lacks the result of `get_last_lr()`."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    def state_dict(self) -> list[Any]:
+        return [self._scheduler.state_dict(), getattr(self._scheduler, "_last_lr", None)]
+
+    def load_state_dict(self, state: list[Any]) -> None:
+        own, self._scheduler._last_lr = state
+        self._scheduler.load_state_dict(own)
+
+
+def _check_engine(engine: Any) -> None:
+    """Raise ConfigError if the engine has state that the shard would lack, or that is untested."""
+    require_release("deepspeed")
+    require(DEEPSPEED)
+    zero, config = engine.optimizer, engine._config.zero_config
+    if not type(zero).__name__.startswith("DeepSpeedZeroOptimizer"):
+        raise ConfigError(
+            "a protected engine of DeepSpeed needs an optimizer with ZeRO: set "
+            "zero_optimization.stage to 1, 2 or 3, and remove data_types.grad_accum_dtype"
+        )
+    offloads = [its for its in (config.offload_optimizer, config.offload_param) if its is not None]
+    if any(its.device == "nvme" for its in offloads):
+        raise ConfigError(
+            "DeepSpeed offloads its state to NVMe, where a recovery cannot reach it: set the "
+            'device of offload_optimizer to "cpu", or remove @resilient.train'
+        )
+    untested = {
+        "offload_param": config.offload_param and config.offload_param.device != "none",
+        "offload_optimizer.ratio": config.offload_optimizer and config.offload_optimizer.ratio < 1,
+        "zenflow": engine.zenflow,
+        "zero_hpz_partition_size": config.zero_hpz_partition_size > 1,
+        "torch_autocast with float16": zero.torch_autocast_gradscaler,
+        "Muon": "muon" in type(zero.optimizer).__name__.lower(),
+        "data_efficiency": engine.data_efficiency_enabled(),
+        "quantization": _is_quantized(engine),
+        "experts": engine.has_moe_layers,
+        "model parallelism": engine.dp_world_size != engine.world_size or engine.mpu is not None,
+    }
+    for name in filter(untested.get, untested):
+        raise ConfigError(
+            f"a recovery of DeepSpeed with {name} is not supported: turn it off, or remove "
+            "@resilient.train and use --max-restarts"
+        )
+
+
+def _is_quantized(engine: Any) -> bool:
+    config = engine._config.quantization_config
+    in_zero = engine.zero_quantized_weights() or engine.zero_quantized_gradients()
+    return bool(in_zero or config != type(config)())
+
+
+def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
+    """Raise ConfigError if the engine would carry gradients into the next epoch. No state has
+    these."""
+    size = engine.gradient_accumulation_steps()
+    if engine._is_gradient_accumulation_boundary is not None:  # the script ends the steps itself
+        return
+    for name, loader in objects.items():
+        if isinstance(loader, JobLoader) and not isinstance(loader, FrameworkLoader):
+            with suppress(TypeError):  # iterable data may have no length
+                if len(loader) % size:
+                    raise ConfigError(
+                        f"{name} has {len(loader)} batches, so DeepSpeed would carry gradients "
+                        f"into the next epoch, where a fault loses them: use a multiple of {size}, "
+                        "or call engine.set_gradient_accumulation_boundary(loader.step_due) "
+                        "before job.protect() and before each forward pass"
+                    )
+
+
+def _check_other(name: str, value: Any) -> None:
+    """Raise ConfigError if an object belongs to an engine that is not protected."""
+    if type(value).__module__ == "accelerate.utils.deepspeed":
+        raise ConfigError(
+            "a loop of Accelerate with DeepSpeed is not supported: use deepspeed.initialize() or "
+            "the Trainer"
+        )
+    params = value.parameters() if isinstance(value, nn.Module) else ()
+    is_divided = any(hasattr(its, "ds_id") or hasattr(its, "_hp_mapping") for its in params)
+    if is_divided or type(value).__name__.startswith("DeepSpeedZeroOptimizer"):
+        raise ConfigError(
+            f"{name} belongs to an engine of DeepSpeed: write job.protect(engine=engine, "
+            "loader=loader), with the first result of deepspeed.initialize()"
+        )

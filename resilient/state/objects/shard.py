@@ -1,0 +1,142 @@
+"""Declares a state that a framework has divided among the ranks in its own way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.patches import patch
+from resilient.state.objects.protectable import Protectable
+
+
+class Shard(Protectable):
+    """Base class of this rank's share of a state that only a framework can divide.
+
+    Protect such an object on every rank. All protected objects of a rank then form its shard. They
+    may have flat partitions, or DTensors on any mesh. The job keeps a shard by reference, and
+    copies it to the memory of the nodes and to disk, but never cuts it. So the number of ranks is
+    fixed. The framework averages the gradients itself.
+
+    Attributes:
+        number: ranks with the same number are replicas, and can give each other their state. None
+            means that this rank has no replica.
+        layout: the settings on which the division depends, in any words. A checkpoint with another
+            layout is refused.
+    """
+
+    number: int | None = None
+    layout: str = ""
+
+    def parts(self) -> Mapping[str, Any]:
+        """Return further objects to protect by name, such as modules, optimizers and schedulers.
+
+        The trained tensors may change only from the step of one of these optimizers to the commit.
+        """
+        return {}
+
+    def derived(self) -> Iterable[Tensor]:
+        """Return the parameters of protected modules that the job must neither read nor write, such
+        as weights with 16 bits that follow from master weights."""
+        return ()
+
+    def restored(self) -> None:
+        """Compute the derived parameters, after a restore has written all objects.
+
+        All ranks call this together, so it may use collectives.
+        """
+
+    def state_dict(self) -> Any:
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        pass
+
+
+class OptimizerView(Optimizer):
+    """Shows the update of a framework as one step of an ordinary optimizer.
+
+    A framework may call its inner optimizer several times in an update, with other parameter groups
+    each time, or not at all after an overflow. So the hooks of the inner optimizer do not show
+    where the state changes. Protect `view = OptimizerView(inner, groups)` instead. Make each update
+    with `view.update(function, *arguments)`.
+
+    Args:
+        inner: has the state and the hyperparameters. The view shares both with it.
+        groups: the tensors that each of its parameter groups trains.
+    """
+
+    def __init__(self, inner: Optimizer, groups: Sequence[Sequence[Tensor]]) -> None:
+        self._inner = lambda: inner  # an attribute would count as a further optimizer
+        self._due: list[Callable[[], object]] = []
+        super().__init__([{"params": []}], {})
+        views: list[Any] = [_GroupView(inner, index, list(its)) for index, its in enumerate(groups)]
+        self.param_groups = views
+
+    @property
+    def inner(self) -> Optimizer:
+        return self._inner()
+
+    @property
+    def state(self) -> Any:
+        return self.inner.state
+
+    @state.setter
+    def state(self, first: Any) -> None:
+        """Drop the empty state that the constructor of `Optimizer` creates."""
+
+    def update(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call the function of the framework that makes the update, and return its result.
+
+        If the job skips the step, the function still runs, so that it frees its gradients. The
+        inner optimizer does nothing then.
+        """
+        self._due = [lambda: function(*args, **kwargs)]
+        result = self.step()
+        if not self._due:
+            return result
+        with ExitStack() as skipped:
+            patch(self.inner, "step", lambda _: lambda *_, **__: None, until=skipped)
+            return self._due.pop()()
+
+    def step(self, closure: Any = None) -> Any:
+        return self._due.pop()()
+
+
+class _GroupView(MutableMapping[str, Any]):
+    """A parameter group of an optimizer, with a list of parameters that stays the same."""
+
+    def __init__(self, optimizer: Optimizer, index: int, params: list[Tensor]) -> None:
+        self._optimizer, self._index, self._params = optimizer, index, params
+
+    @property
+    def _values(self) -> dict[str, Any]:
+        return self._optimizer.param_groups[self._index]
+
+    def __getitem__(self, key: str) -> Any:
+        return self._params if key == "params" else self._values[key]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._values[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self._values[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def shards_in(objects: Mapping[str, Any]) -> dict[str, Shard]:
+    """Return the shards among the protected objects, by name."""
+    return {name: its for name, its in objects.items() if isinstance(its, Shard)}
+
+
+def derived_ids(objects: Mapping[str, Any]) -> set[int]:
+    """Return the identities of all results of `Shard.derived`."""
+    return {id(its) for shard in shards_in(objects).values() for its in shard.derived()}
