@@ -60,11 +60,11 @@ ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor 
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-gpu-all test-slurm test-kubernetes test-ray
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
@@ -75,6 +75,13 @@ test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those o
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
+
+# They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
+test-large: large-venv ## test torchtitan, DeepSpeed and Megatron-Core (Python 3.11 or later)
+	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
+	  -m '$(BY_DAY) slow' tests/jobs/recovery/large
+
+large-venv: $(GPU_VENV)-large/.large gpu-venv
 
 test-multinode: $(VENV)/.dev ## test several hosts with a real etcd (needs root for network namespaces)
 	$(PYTEST) $(PARALLEL) -m 'not slow and not scheduler' multinode_tests
@@ -183,6 +190,19 @@ $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-
 	@sed 's/^torch==.*/torch==$(if $(filter .gpu,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
 	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt $(PACKAGES$(@F))
 	@rm $(@D)/.unfinished && touch $@
+
+# This environment sees the packages of the GPU environment. torchtitan and its older datasets come without
+# their requirements, which exclude our release of transformers.
+SITE_OF = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
+INSTALL_LARGE = $(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt
+$(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu examples/megatron/pyproject.toml
+	@echo 'setting up $(@D) (once)'
+	@$(PYTHON) -m venv --clear $(@D)
+	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
+	@sed 's/^datasets==.*/datasets==4.7.0/' $(<D)/constraints.txt >$(@D)/constraints.txt
+	@$(INSTALL_LARGE) deepspeed spmd_types torch_checkpointing tyro -e examples/megatron
+	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
+	@touch $@
 
 unfinished:
 

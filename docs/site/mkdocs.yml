@@ -32,6 +32,11 @@ nav:
       - Lightning: guide/lightning.md
       - Lightning Fabric: guide/fabric.md
       - Hydra: guide/hydra.md
+  - Large frameworks:
+      - torchtitan: frameworks/torchtitan.md
+      - DeepSpeed: frameworks/deepspeed.md
+      - Megatron-Core: frameworks/megatron.md
+      - Write an adapter: frameworks/adapters.md
   - Operate:
       - Several nodes: operate/multi-node.md
       - Broken machines: operate/broken-machines.md

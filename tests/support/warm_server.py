@@ -39,6 +39,8 @@ PRELOADED_MODULES = (
     "sklearn.datasets",
     "transformers.trainer",
     "transformers.models.gpt2.modeling_gpt2",
+    "megatron.core.models.gpt",
+    "torchtitan.train",
     "lightning",
 )
 
@@ -54,6 +56,7 @@ def import_once() -> None:
     """Import the modules that agents, zygotes and most scripts need, so that jobs start fast."""
     os.environ["OPENBLAS_NUM_THREADS"] = "1"
     os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
     gc.disable()  # imports create no garbage
     import torch.distributed.run  # noqa: F401

@@ -7,7 +7,7 @@ and lets every interpreter of this environment call `activate` when it starts.
 import ctypes
 import os
 import sys
-from importlib.machinery import PathFinder
+from importlib.machinery import ModuleSpec, PathFinder
 
 MAX_GPUS = 8
 
@@ -52,11 +52,30 @@ class _TorchFinder:
     def find_spec(self, name, path=None, target=None):
         if name == "resilient.cuda_driver":  # a process without torch opens the driver
             ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
+        if name == "torchtitan.distributed.minimal_async_ep.kernels":
+            return ModuleSpec(name, _MissingKernels())
         spec = PathFinder.find_spec(name, path) if name == "torch" else None
         if spec is not None:
             execute = spec.loader.exec_module
             spec.loader.exec_module = lambda torch: _import_torch(torch, execute)
         return spec
+
+
+class _MissingKernels:
+    """Loads a module of Triton kernels with None for each of them, so that only a use fails."""
+
+    def create_module(self, spec):
+        return None
+
+    def exec_module(self, module):
+        module.__getattr__ = lambda name: None
+
+
+def _rms_norm(x, shape, weight=None, eps=None):
+    """Replaces the fused operator, whose backward pass has no kernel on the CPU."""
+    eps = sys.modules["torch"].finfo(x.dtype).eps if eps is None else eps
+    x = x * (x.square().mean(tuple(range(-len(shape), 0)), keepdim=True) + eps).rsqrt()
+    return x if weight is None else x * weight
 
 
 def _import_torch(torch, execute):
@@ -66,6 +85,7 @@ def _import_torch(torch, execute):
     ctypes.CDLL(os.path.join(directory, "nvml.so"))
     execute(torch)
     ctypes.CDLL(os.path.join(directory, "kernels.so")).replace_kernels()
+    torch.nn.functional.rms_norm = _rms_norm
     # These libraries have no counterpart on the CPU.
     torch.backends.cudnn.enabled = False
     torch.backends.cuda.enable_cudnn_sdp(False)

@@ -45,11 +45,12 @@ def trains_on_the_gpu(request: pytest.FixtureRequest, emulated_gpus: str | None)
 
 
 def test_no_program_is_left_out() -> None:
-    """The tests of this file and of frameworks/test_pages.py run exactly these programs."""
+    """This file and the two files test_pages.py run exactly these programs."""
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
         "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
-        "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream",
+        "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream", "deepspeed_loop",
+        "titan_config",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
@@ -61,7 +62,7 @@ def test_no_program_is_left_out() -> None:
         if block.endswith("\nmain()\n")
     } == {
         "accelerate", "diloco", "fabric", "huggingface-trainer", "hydra", "lightning", "parallel",
-        "quick-start", "script",
+        "quick-start", "script", "adapters",
     }  # fmt: skip
 
 

@@ -1,0 +1,69 @@
+"""An adapter for Megatron-Core. It lets `job.protect` take the model and the optimizer."""
+
+from megatron.core import parallel_state
+from megatron.core.distributed import DistributedDataParallel
+from megatron.core.optimizer import MegatronOptimizer
+from megatron.core.tensor_parallel import get_cuda_rng_tracker
+
+from resilient.adapter import Adapter, ConfigError, Fields, Shard, check_release
+
+
+class MegatronAdapter(Adapter):
+    def needs_new_process(self):
+        return parallel_state.is_initialized()  # groups and buffers are in global variables
+
+    def declare(self, objects):
+        chunks = {k: its for k, its in objects.items() if isinstance(its, DistributedDataParallel)}
+        optimizers = [k for k, its in objects.items() if isinstance(its, MegatronOptimizer)]
+        if not chunks and not optimizers:
+            return objects
+        check_release("megatron.core", (0, 16), (0, 17))
+        if not chunks or len(optimizers) != 1:
+            raise ConfigError("pass each chunk of the model and one optimizer to job.protect()")
+        (name,) = optimizers
+        modules = {key: its.module for key, its in chunks.items()}
+        return objects | modules | {name: MegatronShard([*chunks.values()], objects[name])}
+
+
+class MegatronShard(Shard):
+    """The master weights and the optimizer state of this rank."""
+
+    def __init__(self, chunks, optimizer):
+        options, model = optimizer.config, chunks[0].config
+        is_special = options.use_precision_aware_optimizer or options.optimizer_cpu_offload
+        if not options.bf16 or model.fp8 or is_special:
+            raise ConfigError("this adapter needs bf16=True, and fp32 master weights on the GPU")
+        self._chunks = chunks
+        self._optimizers = getattr(optimizer, "chained_optimizers", [optimizer])
+        kinds = "tensor_model", "pipeline_model", "expert_model", "expert_tensor"
+        self.layout = str([getattr(model, f"{kind}_parallel_size") for kind in kinds])
+
+    def parts(self):
+        # These are optimizers of torch. Their hooks show the job where the state changes.
+        inner = {f"part{index}": its.optimizer for index, its in enumerate(self._optimizers)}
+        return inner | {"random": RandomStates()}
+
+    def derived(self):
+        return [
+            p
+            for chunk in self._chunks
+            for p in chunk.parameters()
+            if p.requires_grad and p.element_size() == 2
+        ]
+
+    def restored(self):
+        for optimizer in self._optimizers:
+            optimizer._copy_main_params_to_model_params()
+        for chunk in self._chunks:
+            if chunk.ddp_config.use_distributed_optimizer:
+                chunk.start_param_sync(force_sync=True)
+
+
+class RandomStates(Fields):
+    """Megatron's own generators for dropout, which differ between the ranks."""
+
+    def read(self):
+        return get_cuda_rng_tracker().get_states()
+
+    def write(self, values):
+        get_cuda_rng_tracker().set_states(values)

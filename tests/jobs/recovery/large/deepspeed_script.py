@@ -1,0 +1,149 @@
+"""Trains with DeepSpeed, in a loop of its own or with the Trainer. --plain leaves the job out."""
+
+import argparse
+import json
+import os
+import sys
+import tempfile
+from pathlib import Path
+
+import deepspeed
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+from tests.jobs.recovery.large import probe
+from tests.support.step_gate import wait_for_step
+
+deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled first
+os.environ["PATH"] += os.pathsep + os.path.dirname(sys.executable)  # it has ninja
+os.environ.setdefault("TORCH_EXTENSIONS_DIR", f"{tempfile.gettempdir()}/extensions")
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, default=Path())
+parser.add_argument("--stage", type=int)
+parser.add_argument("--dtype", choices=["fp32", "bf16", "fp16"], default="fp32")
+parser.add_argument("--batches", type=int, default=10, help="in each of two epochs")
+parser.add_argument("--leave-out", type=int, help="a step, with --plain")
+parser.add_argument("--stop-after", type=int)
+for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
+    parser.add_argument(f"--{flag}", action="store_true")
+args = parser.parse_args()
+SCHEDULER = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 3, "total_num_steps": 20}}
+
+
+def configuration() -> dict:
+    zero = {"stage": args.stage, "reduce_bucket_size": 50_000}
+    if args.stage == 3:
+        zero |= {"param_persistence_threshold": 300, "sub_group_size": 10_000}
+        zero["gather_16bit_weights_on_model_save"] = True
+    if args.offload:
+        zero["offload_optimizer"] = {"device": "cpu"}
+    return {
+        "train_micro_batch_size_per_gpu": 4,
+        "gradient_accumulation_steps": 2,
+        "gradient_clipping": 1.0,
+        "zero_optimization": zero,
+        "zero_force_ds_cpu_optimizer": False,
+        "bf16": {"enabled": args.dtype == "bf16"},
+        "fp16": {
+            "enabled": args.dtype == "fp16",
+            "initial_scale_power": 18,
+            "loss_scale_window": 2,
+        },
+    }
+
+
+def note_end(engine) -> None:
+    probe.note(args.out, "skipped", engine.skipped_steps)
+    params = (getattr(its, "ds_tensor", its) for its in engine.parameters())
+    probe.note_tensors(args.out, [*params, *engine.buffers(), *engine.optimizer.state])
+
+
+class Counting(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("count", torch.zeros(1))
+
+    def forward(self, x):
+        return x if args.leave_out else x + self.count.add_(1 / 64).to(x.dtype)
+
+
+def with_loop(job) -> None:
+    inputs = torch.randn(args.batches * 4 * dist.get_world_size(), 32)
+    data = TensorDataset(inputs, inputs[:, :10].argmax(1))
+    frozen = nn.Linear(256, 1024).requires_grad_(False)  # large enough for a fill that is put off
+    layers = nn.Linear(32, 256), nn.LayerNorm(256), nn.Dropout(0.1), frozen, Counting()
+    model = nn.Sequential(*layers, nn.GELU(), nn.Linear(1024, 256), nn.Linear(256, 10))
+    trained = [its for its in model.parameters() if its.requires_grad]
+    groups = [{"params": [its for its in trained if its.ndim == ndim]} for ndim in (1, 2)]
+    config = configuration() | ({} if args.own_scheduler else {"scheduler": SCHEDULER})
+    config["optimizer"] = {"type": "AdamW", "params": {"torch_adam": not args.cpu_adam}}
+    engine, zero, *_ = deepspeed.initialize(model=model, model_parameters=groups, config=config)
+    own = (
+        torch.optim.lr_scheduler.ExponentialLR(zero.optimizer, 0.9) if args.own_scheduler else None
+    )
+    if args.nvme:  # a real one would need a compiled extension
+        engine.zero_offload_optimizer().device = "nvme"
+    if job is None:
+        loader = DataLoader(data, 4, sampler=DistributedSampler(data))
+    else:
+        loader = job.loader(data, 4, shuffle=True, accumulate=2)
+        objects = {"model": model} if args.naive else {"engine": engine, "optimizer": zero}
+        job.protect(loader=loader, scheduler=None if args.forget else own, **objects)
+    update = zero.optimizer.step
+    for epoch in job.epochs(2) if job else range(2):
+        if job is None:
+            loader.sampler.set_epoch(epoch)
+        for x, y in loader:
+            wait_for_step(args.out, step := engine.global_steps, job)
+            if job is None and args.leave_out:
+                zero.optimizer.step = (lambda: None) if step == args.leave_out else update
+            logits = engine(x.to(engine.device, trained[0].dtype)).float()
+            loss = nn.functional.cross_entropy(logits, y.to(engine.device))
+            engine.backward(loss)
+            engine.step()
+            if engine.global_steps > step:
+                own and own.step()
+                probe.note(args.out, step, loss.item())
+                if step == args.stop_after:
+                    job.stop()
+    note_end(engine)
+
+
+def with_trainer(job) -> None:
+    from transformers import AutoModelForCausalLM, GPT2Config, Trainer, TrainingArguments
+
+    config, path = configuration(), args.out / f"deepspeed-{dist.get_rank()}.json"
+    if not args.own_scheduler:
+        config["scheduler"] = {"type": "WarmupLR", "params": {"warmup_num_steps": "auto"}}
+    path.write_text(json.dumps(config))
+    arguments = TrainingArguments(
+        str(args.out / "saved"), per_device_train_batch_size=4, gradient_accumulation_steps=2,
+        max_steps=10, learning_rate=0.01, warmup_steps=8, logging_steps=2, save_steps=4,
+        deepspeed=str(path), bf16=args.dtype == "bf16", fp16=args.dtype == "fp16", report_to=[],
+        disable_tqdm=True, optim="adamw_torch",
+    )  # fmt: skip
+    data = [{"input_ids": row, "labels": row} for row in torch.randint(100, (104, 16))]
+    sizes = GPT2Config(vocab_size=100, n_positions=16, n_embd=64, n_layer=2, n_head=2)
+    trainer = Trainer(AutoModelForCausalLM.from_config(sizes), arguments, train_dataset=data)
+    if job is not None:
+        job.adapt(trainer)
+    trainer.train()
+    for entry in trainer.state.log_history[:-1]:
+        probe.note(args.out, entry["step"], json.dumps(entry, default=float))
+    note_end(trainer.deepspeed)
+
+
+def main(job=None) -> None:
+    probe.join()
+    torch.manual_seed(0)
+    with_trainer(job) if args.trainer else with_loop(job)
+
+
+if args.plain:
+    main()
+else:
+    import resilient
+
+    resilient.train(main)()
