@@ -190,13 +190,13 @@ class Anomalies:
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._steps.is_skipped))
         self._scanned_step = step + 1
 
-    def _check_finite(self) -> None:
+    def _check_finite(self, votes: bool) -> None:
         steps = self._steps
         if steps.is_made:
             self._end_step()
         if (step := steps.step + steps.is_made) != self._scanned_step:
             steps.leave_with(self._protected.poison.in_objects(step))
-            if self._protected.live.placement.num_shards > 1:
+            if votes and self._protected.live.placement.num_shards > 1:
                 steps.votes.wait_for_all()  # no rank may save its shard if another one is poisoned
             self._scanned_step = step
 

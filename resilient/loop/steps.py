@@ -179,7 +179,7 @@ class Steps:
         self.with_untrained_batch: set[int] = set()
         self.has_asked_for_skip = False
         self.finding: OwnFinding | None = None
-        self.finite_checks: list[Callable[[], None]] = []
+        self.finite_checks: list[Callable[[bool], None]] = []
         self.optimizers: Sequence[Optimizer] = ()
         self.rounds: Rounds | None = None
         self.before_optimizer: list[Callable[[Optimizer | None], None]] = []
@@ -283,13 +283,17 @@ class Steps:
         if self.finding is not None:
             self.check()
 
-    def check_finite(self) -> None:
+    def check_finite(self, *, votes: bool = True) -> None:
         """Raise Interrupted if the state is poisoned. All ranks call this at the same places.
 
         The first call after each step reads the state, and waits for the device.
+
+        Args:
+            votes: wait until all shards are known to be finite. False: the caller waits for all
+                ranks next, which shows the same.
         """
         for check in self.finite_checks:
-            check()
+            check(votes)
 
     def check_in_evaluation(self) -> None:
         """Raise Interrupted like `check`, unless the job could then lose its state.
@@ -667,7 +671,7 @@ class Steps:
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
-        self.check_finite()  # or replicas that differ by their poison would become shards
+        self.check_finite(votes=False)  # or replicas that differ by poison would become shards
         if not self._context.step:
             self._protected.poison.share()
         self._protected.replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
