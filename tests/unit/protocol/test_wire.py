@@ -57,6 +57,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
     ev.DrainRequested(15),
     wire.HandlesStop((15, 2)),
+    wire.Renew({"RANK": "1"}),
     wire.CollectiveFound("all_reduce"),
     wire.ConnectToNextNode(1),
     wire.Imported(("transformers", "transformers.models")),
