@@ -63,8 +63,10 @@ def test_each_layout_survives_a_kill_a_stop_and_a_lost_node(
 ):
     case = titan(*LAYOUTS[layout])
     options = f"--checkpoint-dir={tmp_path / 'disk'} --memory-checkpoint-every=1"
-    first = case.run(launcher, f"{options} --inject=kill:rank=1,step=3", "--stop-after=3")
-    assert (first.code, first.generations) == (75, 2), first.text()
+    # With HSDP, a replica has the shard of the dead rank, so the job needs no copy.
+    kill = "--inject=kill:rank=1,step=3" + " --memory-checkpoint-every=0" * (layout == "hsdp")
+    first = case.run(launcher, f"{options} {kill}", "--stop-after=3")
+    assert (first.code, first.generations) == (75, 2) and first_steps(first)[1] > 0, first.text()
     case.assert_as_plain(references, first, second := case.lose_node(launcher, etcd, options, 8))
     assert first_steps(second)[0] >= 4 and second.generations > 1
 
@@ -102,6 +104,17 @@ def test_fsdp_continues_on_fewer_ranks_and_plain_torchtitan_from_its_checkpoint(
     again = titan(f"{SAVES} --checkpoint.folder={run.out}/checkpoint --checkpoint.load_step=6", 3)
     last = {step: expected[step] for step in (7, 8, 9)}
     assert logged_losses(again.plain(references)) == pytest.approx(last, rel=1e-5)
+
+
+@pytest.mark.nightly
+def test_fsdp_continues_on_fewer_ranks_after_a_stop(launcher, references, tmp_path):
+    case, options = titan(SAVES, 3), f"--checkpoint-dir={tmp_path / 'disk'} --min-world-size=2"
+    assert case.run(launcher, options, "--stop-after=4").code == 75
+    run = titan(SAVES, 2).run(launcher, options)
+    step = first_steps(run)[0]
+    assert run.code == 0 and 4 < step < 8, run.text()
+    last = {its: logged_losses(case.plain(references))[its] for its in range(step + 1, 10)}
+    assert logged_losses(run.out) == pytest.approx(last, rel=1e-5)
 
 
 @pytest.mark.nightly
