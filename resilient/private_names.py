@@ -25,7 +25,9 @@ from resilient.errors import ConfigError
 from resilient.stderr import say
 
 Names = Mapping[str, str]
-"""Names with spaces between them, by their place. There are two kinds of places:
+"""Names with spaces between them, by their place.
+
+There are two kinds of places:
 
 * "torch.nn:Module" is an object, which must have the names as attributes.
 * "torch/nn/modules/module" is a module, whose code must use the names. This finds the attributes of

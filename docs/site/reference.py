@@ -197,6 +197,28 @@ def definitions(file: str) -> dict[str, ast.ClassDef | ast.FunctionDef]:
     return {node.name: node for node in body if isinstance(node, ast.ClassDef | ast.FunctionDef)}
 
 
+def further_names(file: str) -> Iterator[tuple[str, str]]:
+    """Yield the names that a module passes on, unless they have a section, with their summaries."""
+    described = {name for _, name, _ in API} | definitions("resilient/errors.py").keys()
+    for line in ast.parse((ROOT / file).read_text()).body:
+        if isinstance(line, ast.ImportFrom) and line.module != "__future__":
+            source = f"{line.module}".replace(".", "/") + ".py"
+            for alias in (its for its in line.names if its.name not in described):
+                yield summary(source, alias.name, alias.asname or alias.name)
+
+
+def summary(file: str, name: str, public_name: str) -> tuple[str, str]:
+    """Return a label and the first paragraph of the docstring of a class, function or variable."""
+    if node := definitions(file).get(name):
+        is_class = isinstance(node, ast.ClassDef)
+        label = f"`{public_name}`" if is_class else signature(public_name, node)
+        return label, parse_docstring(node)[0].split("\n\n")[0]
+    (text,) = re.findall(
+        rf'^{name} = .*\n"""((?s:.*?))(?:"""|\n\n)', (ROOT / file).read_text(), re.M
+    )
+    return f"`{public_name}`", text
+
+
 def api_page() -> Iterator[str]:
     """Yield the blocks of api.md."""
     yield from introduction(API_INTRODUCTION)
@@ -207,6 +229,10 @@ def api_page() -> Iterator[str]:
             yield from class_blocks(heading, node)
         else:
             yield from function_blocks(heading, node)
+    for file in "resilient/adapter/__init__.py", "resilient/adapter/data.py":
+        module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        yield f"## Further names of {module}"
+        yield from blocks("Their docstrings have the details.", sorted(further_names(file)))
     yield "## Errors"
     errors = []
     for name, node in definitions("resilient/errors.py").items():
