@@ -98,7 +98,7 @@ def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
     cause = root_cause(state.recovery.faults)
     if cause is not None:
-        cause = explain(state, cause)
+        cause = _without_excuse(state, explain(state, cause))
         cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
     state = replace(state, root_cause=cause)
     if state.drain is not None:
@@ -143,6 +143,21 @@ def judge(state: JobState) -> FaultVerdict:
     state = replace(state, errors_seen=state.errors_seen | _places_of_cause(state))
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _without_excuse(state: JobState, fault: Fault) -> Fault:
+    """Return the fault, but not as one of a second call if its error has caused the exchange.
+
+    The error has then come in a first call, too. So a new process would not help.
+    """
+    error, symptom = fault.error, state.exchange and state.exchange.finding.symptom
+    if error is None or not error.reentered or not symptom or _key(fault.step, error) != symptom:
+        return fault
+    return (
+        fault
+        if error.harm is Harm.MEMORY
+        else replace(fault, error=replace(error, reentered=False))
+    )
 
 
 def _without_progress(state: JobState) -> FaultVerdict:
