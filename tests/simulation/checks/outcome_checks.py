@@ -67,6 +67,8 @@ class OutcomeChecks:
             self._has_lacked_nodes = False
             self._num_raised_before_plan = len(self.raised)
             self._stepped.append(None)
+            # An earlier start has made the steps of its checkpoint, even if this is damaged now.
+            self._newest_step = max(self._newest_step, change.plan.resume_point.step)
             self._newest_steps_before.append(self._newest_step)
         elif isinstance(change, ch.Reported):
             self._is_managed = self._is_managed or isinstance(change.event, ev.WorkerReady)

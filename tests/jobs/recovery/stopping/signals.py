@@ -184,6 +184,7 @@ class SignalledJob:
         self._hanging: list[int] = []  # the processes that the job has to kill
         self._repairs: list[tuple[float, Callable[[], object]]] = []  # with their times
         self._exclusions: set[str] = set()  # those after which a node has been replaced
+        self._old_agents: set[int] = set()  # the pids of those from before this round
         self._is_done = False
 
     def run(self, rounds: list[Round]) -> None:
@@ -194,6 +195,7 @@ class SignalledJob:
             for moment, faults in rounds[:-1]:
                 if self.etcd is not None and stops_the_job(faults):
                     self._other_codes.add(75)
+                self._old_agents = {agent.pid for agent in self._agents}
                 self._strike(moment, faults[0])
                 for fault in faults[1:]:
                     self._pass(self.draw.uniform(0, 0.3))
@@ -379,6 +381,7 @@ class SignalledJob:
     ) -> None:
         """Note what has to follow from a fault. Any other end of an agent fails the test."""
         codes = set()
+        is_new = moment == "second" and agent is not None and agent.pid not in self._old_agents
         if fault.signal == "PAUSE":
             self._repairs.append((repair_s, lambda: [_send(pid, signal.SIGCONT) for pid in pids]))
         elif fault.signal == "STOP":
@@ -393,6 +396,8 @@ class SignalledJob:
             # The agent may have no handler yet. Without a standby node, the whole job stops.
             codes = {75, 143, -signal.SIGTERM}
             self._other_codes |= {75, 143}
+        elif fault.signal == "TERM" and is_new:
+            codes = {75, 143, -signal.SIGTERM}  # as at the start of the job
         elif fault.signal == "TERM":
             codes = {75, 143} if moment == "last step" else {75}
         elif fault.target in ("agent", "node"):
@@ -400,3 +405,5 @@ class SignalledJob:
         if codes:
             assert agent is not None
             self._codes.setdefault(agent.pid, set()).update(codes)
+            if {70, 75} <= self._codes[agent.pid]:  # a stop has lost its writer with the zygote
+                self._codes[agent.pid].add(74)
