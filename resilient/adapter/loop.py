@@ -101,6 +101,13 @@ class Loop(Protocol):
                 only if the job needs it. The job then counts its steps from there.
         """
 
+    def copy_to_memory(self) -> None:
+        """Begin a memory checkpoint of the committed step, unless the last one is busy. Collective.
+
+        Call this before the framework writes a checkpoint of its own. The job prefers its memory,
+        so a fault could otherwise repeat more steps than a restart of the framework.
+        """
+
     def protect(self, objects: dict[str, Any]) -> None:
         """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""
 

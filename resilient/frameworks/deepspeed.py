@@ -1,7 +1,8 @@
 """DeepSpeed's engine with ZeRO 1, 2 or 3 as a `Shard`.
 
-The shard has the master weights and the optimizer state of its rank. The parameters of the module
-follow from the master weights of all ranks, so a restore computes them again.
+The shard has the master weights and the optimizer state of its rank. The trained parameters of the
+module follow from the master weights of all ranks, so a restore computes them again. Those with one
+element are kept as they are, because scripts clamp them after the step, as with a temperature.
 
 DeepSpeed keeps process groups, counters and whole modules in private global variables. So no
 process runs it twice.
@@ -78,6 +79,16 @@ class EngineShard(Shard):
         names = {id(param): name for name, param in engine.module.named_parameters()}
         order = [[names.get(id(param)) for param in group] for group in self._groups]
         self.layout = f"ZeRO {int(engine.zero_optimization_stage())} {order}"
+        trained = {id(param) for group in self._groups for param in group}
+        self._scalars: dict[str, Tensor] = {}
+        self._frozen = nn.ParameterList()  # the partitions, which the module of ZeRO 3 hides
+        for name, param in engine.module.named_parameters():
+            own = getattr(param, "ds_tensor", param).detach()
+            if id(param) in trained and getattr(param, "ds_numel", param.numel()) == 1:
+                self._scalars[name] = own
+            elif id(param) not in trained and self._divides_weights:
+                self._frozen.append(nn.Parameter(own, requires_grad=False))
+        self._accumulation = engine.gradient_accumulation_steps()
         self._view = OptimizerView(zero.optimizer, masters)
         patch(zero, "step", around(self._view.update))
 
@@ -85,10 +96,18 @@ class EngineShard(Shard):
         scheduler = self._engine.lr_scheduler
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             scheduler = _OwnScheduler(scheduler)
-        return {"module": self._engine.module, "optimizer": self._view, "scheduler": scheduler}
+        return {
+            "module": self._engine.module,
+            "optimizer": self._view,
+            "scheduler": scheduler,
+            "frozen": self._frozen or None,
+        }
+
+    def tensors(self) -> dict[str, Tensor]:
+        return self._scalars
 
     def derived(self) -> Iterable[Tensor]:
-        if self._divides_weights:  # the frozen parameters come from the set-up
+        if self._divides_weights:
             return list(self._engine.module.parameters())
         return [param for group in self._groups for param in group]
 
@@ -96,24 +115,30 @@ class EngineShard(Shard):
         zero = self._zero
         if isinstance(zero.optimizer, DeepSpeedCPUAdam):
             _count_steps(zero.optimizer)
-        if not self._divides_weights:
+        scalars = [(its, its.clone()) for its in self._scalars.values()]
+        if self._divides_weights:
+            zero._partition_all_parameters()  # a gathered parameter would keep its first values
+            for index in range(len(self._groups)):
+                zero._reassign_or_swap_out_partitioned_parameters(index)
+        else:
             zero.update_lp_params()
-            return
-        zero._partition_all_parameters()  # a gathered parameter would keep its first values
-        for index in range(len(self._groups)):
-            zero._reassign_or_swap_out_partitioned_parameters(index)
-        if zero.persistent_parameters:
+        for tensor, value in scalars:
+            tensor.data.copy_(value)
+        if self._divides_weights and zero.persistent_parameters:
             zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
 
     def state_dict(self) -> dict[str, Any]:
         scaler = vars(self._zero.loss_scaler)
         return {
             "counters": {name: getattr(self._engine, name) for name in _COUNTERS},
+            "accumulation": self._accumulation,
             "scaler": {name: scaler[name] for name in _OF_SCALER if name in scaler},
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         vars(self._engine).update(state["counters"])
+        if state["accumulation"] != self._accumulation:  # this counter decides where a step ends
+            self._engine.micro_steps = self._engine.global_steps * self._accumulation
         vars(self._zero.loss_scaler).update(state["scaler"])
 
 
@@ -192,7 +217,7 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
         return
     for name, loader in objects.items():
         if isinstance(loader, JobLoader) and not isinstance(loader, FrameworkLoader):
-            with suppress(TypeError):  # iterable data may have no length
+            with suppress(TypeError):  # iterable data is padded to whole steps
                 if len(loader) % size:
                     raise ConfigError(
                         f"{name} has {len(loader)} batches, so DeepSpeed would carry gradients "

@@ -22,6 +22,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import datetime, timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -33,6 +34,7 @@ from torchtitan.components.checkpointer.dcp import CheckpointManager
 from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.quantization.utils import has_quantization
 from torchtitan.distributed import utils as distributed
+from torchtitan.tools.logging import logger
 from torchtitan.trainer import Trainer
 
 from resilient.adapter import (
@@ -50,8 +52,10 @@ from resilient.frameworks.names import TORCHTITAN, require_release
 from resilient.frameworks.torchtitan_data import (
     AllPositions,
     OwnPosition,
+    Portion,
     Streams,
     show_loaded_positions,
+    shuffled_streams,
 )
 
 _USE_MODULE = "start torchtitan with `-m resilient.torchtitan` in place of `-m torchtitan.train`"
@@ -119,16 +123,22 @@ class _MeshShard(Shard):
 
 
 class _Counters(Fields):
-    """The tokens of this rank, and the newest step whose validation has ended."""
+    """The tokens of this rank, the newest validated step, and the value of `load_step`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer, self.validated_step = trainer, trainer.step
+        self.restored_load_step = self._load_step = trainer.config.checkpoint.load_step
 
     def read(self) -> dict[str, Any]:
-        return {"tokens": self._trainer.ntokens_seen, "validated_step": self.validated_step}
+        return {
+            "tokens": self._trainer.ntokens_seen,
+            "validated_step": self.validated_step,
+            "load_step": self._load_step,
+        }
 
     def write(self, values: dict[str, Any]) -> None:
         self._trainer.ntokens_seen, self.validated_step = values["tokens"], values["validated_step"]
+        self.restored_load_step = values["load_step"]
 
 
 class TitanTraining:
@@ -148,12 +158,16 @@ class TitanTraining:
         for seconds in config.comm.init_timeout_seconds, config.comm.train_timeout_seconds:
             note_timeout(timedelta(seconds=seconds))
         patch(distributed, "set_pg_timeouts", lambda _: lambda *_, **__: None)
-        if self._loop.resizing_option:
-            trainer = self._build_for_any_size(below, config)
-        else:
-            trainer = below(config)
-            size = trainer.gradient_accumulation_steps * trainer.num_pipeline_parallel_microbatches
-            self._streams = Streams([trainer.dataloader], size)
+        build = self._build_for_any_size if self._loop.resizing_option else self._build_fixed
+        with shuffled_streams() as shuffled:
+            trainer = build(below, config)
+        self._streams.has_buffer = bool(shuffled)
+        if self._streams.has_buffer and dist.get_rank() == 0:
+            logger.warning(
+                "resilient: no state has the samples in a shuffle buffer, so each recovery reads "
+                "the stream again from its beginning. For a long training, shuffle the files in "
+                "advance, and do not call shuffle() on the stream"
+            )
         self._trainer, saver, trainer.dataloader = trainer, trainer.checkpointer, self._streams
         if saver.enable:
             saver.states["dataloader"] = self._streams
@@ -162,6 +176,15 @@ class TitanTraining:
         patch(trainer.lr_schedulers, "step", around(self._end_step))
         if config.validator.enable:
             patch(trainer.validator, "validate", around(self._validate))
+        return trainer
+
+    def _build_fixed(self, below: Any, config: Any) -> Any:
+        """Build a trainer that reads its own stream."""
+        trainer = below(config)
+        size = trainer.gradient_accumulation_steps * trainer.num_pipeline_parallel_microbatches
+        portion = Portion(size, trainer.dataloader.batch_size, config.training.seq_len)
+        build = partial(config.dataloader.build, tokenizer=trainer.tokenizer)
+        self._streams = Streams([trainer.dataloader], portion, build)
         return trainer
 
     def _build_for_any_size(self, below: Any, config: Any) -> Any:
@@ -177,16 +200,11 @@ class TitanTraining:
         trainer = below(config)
         if any(getattr(its, "moe_enabled", False) for its in trainer.model_parts[0].modules()):
             raise _fixed_size(self._loop.resizing_option)  # the routers would count the padding
-        options = {
-            "tokenizer": trainer.tokenizer,
-            "seq_len": training.seq_len,
-            "local_batch_size": local,
-        }
-        loaders = [
-            config.dataloader.build(dp_world_size=first, dp_rank=turn % first, **options)
-            for turn in turns
-        ]
-        self._streams = Streams(loaders, per_stream, pads=turns[-1] >= first, shares=True)
+        build = partial(config.dataloader.build, tokenizer=trainer.tokenizer)
+        sizes = {"dp_world_size": first, "seq_len": training.seq_len, "local_batch_size": local}
+        loaders = [build(dp_rank=turn % first, **sizes) for turn in turns]
+        portion = Portion(per_stream, local, training.seq_len)
+        self._streams = Streams(loaders, portion, build, pads=turns[-1] >= first, shares=True)
         return trainer
 
     def _keep_logs(self, config: Any) -> None:
@@ -237,9 +255,21 @@ class TitanTraining:
         loop.protect(objects)
         if loop.step > trainer.step:
             trainer.step = loop.step
-            self._streams.seek(loop.step)
-            loop.rewind()  # a loader draws a seed
+            self._check_load_step()
+            self._streams.seek(loop.step, loop.rewind)
             self._repeat_sections(newest)
+
+    def _check_load_step(self) -> None:
+        """Raise ConfigError if the restored state would override a new --checkpoint.load_step.
+
+        With the same option as before, the job continues, so that a scheduler can requeue it.
+        """
+        step, wanted = self._loop.step, self._trainer.config.checkpoint.load_step
+        if wanted not in (-1, step, self._counters.restored_load_step):
+            raise ConfigError(
+                f"--checkpoint.load_step is {wanted}, but --checkpoint-dir has step {step}: to go "
+                "back, give resilient-run a new --checkpoint-dir"
+            )
 
     def _newest_step(self) -> int:
         """Return the step of the newest checkpoint of torchtitan, or -1. Collective.
@@ -285,6 +315,7 @@ class TitanTraining:
         if not saver._should_save(step, last_step):
             return False
         self._loop.verify()
+        self._loop.copy_to_memory()
         with self._section("the checkpoint of torchtitan"):
             if dist.get_rank() == 0:
                 # A repeated step writes its checkpoint again. Until that has ended, torchtitan must

@@ -3,7 +3,8 @@
 There are three cases:
 
 * The script has wrapped the module in `DistributedDataParallel`, or FSDP has sharded it. Then torch
-  averages the gradients, and only the weights of the microbatches are applied here.
+  averages the gradients, and only the weights of the microbatches are applied here. The same holds
+  for the framework of a `Shard`.
 * With `exact=True`, exact.py takes the place of DDP's reducer.
 * The module is one stage or one tensor-parallel part of a model, which `job.protect` finds among
   its objects. allreduce.py averages its gradients over the replicas of this part.
@@ -175,6 +176,12 @@ class Gradients:
         if not self._reducers and self._generation_context.world_size == 1:
             for module in _without_common_parameters(objects):
                 self._weights.add(module)
+
+    def add_declared(self, objects: Mapping[str, Any]) -> None:
+        """Weight the gradients of the modules of a `Shard`, before its framework averages them."""
+        for module in _without_common_parameters(objects):
+            if self._wrapped.isdisjoint(map(id, module.parameters())):
+                self._weights.add(module, is_stage=True)
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
         """With `exact` or a `group`, raise ConfigError if DDP lacks a parameter that is trained.

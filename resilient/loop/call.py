@@ -421,6 +421,7 @@ class TrainCall:
         if shards := shards_in(objects):
             self._check_fixed_size(min(shards))
             context.builds.drop_modules()
+            steps.gradients.add_declared(objects)
             return None
         if is_fully_sharded(objects.values(), generation_context.world_size):
             if context.exact:

@@ -95,6 +95,9 @@ class FrameworkLoop:
         if step and place.rank == 0:
             say(f"continuing from the framework's own checkpoint of step {step}")
 
+    def copy_to_memory(self) -> None:
+        self._call.context.protected.memory.checkpoint_if_ready()
+
     def protect(self, objects: dict[str, Any]) -> None:
         for name in objects.keys() & self._objects.keys():
             raise ConfigError(f"job.adapt() uses the name {name} itself: choose another one")

@@ -283,6 +283,7 @@ class Job:
         Call this method at the end of each step, in a loop that draws its own batches. If no
         optimizer is protected, each call counts as one step.
         """
+        self._call.steps.notice_early_commit()
         self._call.commit()
 
     def skip(self) -> None:

@@ -109,7 +109,7 @@ class Monitors:
         stop during an evaluation would lose all steps since the newest checkpoint.
         """
         protected, step = self._protected, self._context.step
-        protected.memory.checkpoint_before_last_step()
+        protected.memory.checkpoint_if_ready()
         has_copy = protected.memory.is_on or protected.live.keeps_copy
         if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
             return

@@ -607,6 +607,17 @@ class Steps:
                 self._commit()
         self.check()
 
+    def notice_early_commit(self) -> None:
+        """Say once if the script calls `job.commit` for each microbatch, as if it were a step."""
+        is_early = self.optimizers and not (self.is_made or self.has_loaders or self.step)
+        if is_early and self._may_name_gradients:
+            self._may_name_gradients = False
+            say(
+                "job.commit() came before the optimizer step, and has no effect. job.step counts "
+                "optimizer steps, so a loop over microbatches that begins there repeats data after "
+                "a fault: put all microbatches of a step into one pass of the loop"
+            )
+
     def extend_step(self, *, ends_epoch: bool) -> None:
         """Let the step go on with another batch, because no optimizer has stepped for the last one.
 

@@ -92,12 +92,8 @@ class MemorySaver:
                 self._context.progress()
                 time.sleep(_POLL_S)
 
-    def checkpoint_before_last_step(self) -> None:
-        """Write the committed step to the memory of the node, if this is possible now. Collective.
-
-        The next step includes the code after the batches of an epoch, which can take long. A fault
-        there then repeats only this step.
-        """
+    def checkpoint_if_ready(self) -> None:
+        """Write the committed step to the memory of the node, if it is possible now. Collective."""
         checkpoints, committed = self._context.memory_checkpoints, self._live.committed
         if checkpoints is None or committed is None:
             return

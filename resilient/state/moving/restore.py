@@ -61,8 +61,8 @@ from resilient.state.snapshot import StateSnapshot, on_device
 
 OTHER_DIVISION = (
     "the state was divided in another way, and the shards of this framework cannot be cut again: "
-    "use the same model, parallelism and number of ranks, or load a checkpoint of the framework "
-    "with a new --checkpoint-dir"
+    "use the same model, parallelism, number of ranks and options that allow fewer ranks, or load "
+    "a checkpoint of the framework with a new --checkpoint-dir"
 )
 
 

@@ -26,6 +26,10 @@ parser.add_argument("--dtype", choices=["fp32", "bf16", "fp16"], default="fp32")
 parser.add_argument("--batches", type=int, default=10, help="in each of two epochs")
 parser.add_argument("--leave-out", type=int, help="a step, with --plain")
 parser.add_argument("--stop-after", type=int)
+parser.add_argument(
+    "--accumulate", type=int, default=2, help="the batches of the 8 samples of a step"
+)
+parser.add_argument("--stream", action="store_true", help="rank 1 lacks the batches of one step")
 for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
@@ -40,8 +44,8 @@ def configuration() -> dict:
     if args.offload:
         zero["offload_optimizer"] = {"device": "cpu"}
     return {
-        "train_micro_batch_size_per_gpu": 4,
-        "gradient_accumulation_steps": 2,
+        "train_micro_batch_size_per_gpu": 8 // args.accumulate,
+        "gradient_accumulation_steps": args.accumulate,
         "gradient_clipping": 1.0,
         "zero_optimization": zero,
         "zero_force_ds_cpu_optimizer": False,
@@ -64,8 +68,10 @@ class Counting(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.register_buffer("count", torch.zeros(1))
+        self.scale = nn.Parameter(torch.ones(1))
 
     def forward(self, x):
+        x = x * self.scale
         return x if args.leave_out else x + self.count.add_(1 / 64).to(x.dtype)
 
 
@@ -85,10 +91,15 @@ def with_loop(job) -> None:
     )
     if args.nvme:  # a real one would need a compiled extension
         engine.zero_offload_optimizer().device = "nvme"
+
+    def shard(number, num_shards, epoch):
+        return (data[index] for index in range(number, len(data) - 16 * number, num_shards))
+
     if job is None:
         loader = DataLoader(data, 4, sampler=DistributedSampler(data))
     else:
-        loader = job.loader(data, 4, shuffle=True, accumulate=2)
+        source, options = (shard, {}) if args.stream else (data, {"shuffle": True})
+        loader = job.loader(source, 8 // args.accumulate, accumulate=args.accumulate, **options)
         objects = {"model": model} if args.naive else {"engine": engine, "optimizer": zero}
         job.protect(loader=loader, scheduler=None if args.forget else own, **objects)
     update = zero.optimizer.step
@@ -101,10 +112,14 @@ def with_loop(job) -> None:
                 zero.optimizer.step = (lambda: None) if step == args.leave_out else update
             logits = engine(x.to(engine.device, trained[0].dtype)).float()
             loss = nn.functional.cross_entropy(logits, y.to(engine.device))
-            engine.backward(loss)
+            is_padding = args.stream and not loader.batch_weight
+            engine.backward(loss * torch.nan if is_padding else loss)
             engine.step()
             if engine.global_steps > step:
                 own and own.step()
+                with deepspeed.zero.GatheredParameters([frozen.weight, model[4].scale], 0):
+                    frozen.weight.data.mul_(0.9)  # as with an average of the weights
+                    model[4].scale.data.clamp_(max=0.9)
                 probe.note(args.out, step, loss.item())
                 if step == args.stop_after:
                     job.stop()

@@ -60,6 +60,24 @@ def test_a_stopped_job_continues_only_with_the_same_shards(launcher, references,
 
 
 @pytest.mark.nightly
+def test_a_start_may_split_the_global_batch_in_another_way(launcher, tmp_path):
+    case, options = deepspeed("--stage=2", env=ON_CPU), f"--checkpoint-dir={tmp_path / 'disk'}"
+    assert case.run(launcher, options, "--stop-after=2").code == 75
+    run = case.run(launcher, options, "--accumulate=4")
+    assert run.code == 0 and first_steps(run) == [3] and "0:9" in notes_in(run.out), run.text()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("stage", [2, 3])
+def test_the_gradients_of_padding_do_not_count(launcher, stage):
+    """The script makes them NaN."""
+    run = deepspeed(f"--stage={stage} --stream", env=ON_CPU).run(launcher)
+    assert (run.code, run.generations) == (0, 1) and notes_in(run.out)["0:skipped"] == {0}, (
+        run.text()
+    )
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("options", "arguments", "advice"),
     [

@@ -118,6 +118,31 @@ def test_fsdp_continues_on_fewer_ranks_after_a_stop(launcher, references, tmp_pa
 
 
 @pytest.mark.nightly
+def test_a_start_with_other_batches_continues_as_plain_torchtitan(launcher, references, tmp_path):
+    case, options = titan("--dataloader.num_workers=1"), f"--checkpoint-dir={tmp_path / 'disk'}"
+    saves = f"--checkpoint.enable --checkpoint.interval=1 --checkpoint.folder={tmp_path / 'own'}"
+    assert case.run(launcher, options, "--stop-after=4").code == 75
+    step = max(steps_in(tmp_path / "disk"))
+    titan(f"--dataloader.num_workers=1 {saves}").plain(references)
+    refused = case.run(launcher, options, f"{saves} --checkpoint.load_step=2")
+    assert refused.code == 2 and "a new --checkpoint-dir" in refused.stderr, refused.text()
+    other = "--training.local_batch_size=1 --training.global_batch_size=6"
+    run = case.run(launcher, f"{options} --inject=raise:step={step + 1}", other)
+    plain = titan(f"--dataloader.num_workers=1 {saves} {other} --checkpoint.load_step={step}")
+    plain.assert_as_plain(references, run)
+
+
+@pytest.mark.nightly
+def test_a_kill_costs_no_shuffled_sample_and_no_step_that_torchtitan_has_saved(
+    launcher, references
+):
+    case = titan(f"{SAVES} --shuffle")
+    run = case.run(launcher, "--memory-checkpoint-every=100 --inject=kill:rank=1,step=8")
+    case.assert_as_plain(references, run)
+    assert first_steps(run) == [0, 6], run.text()
+
+
+@pytest.mark.nightly
 def test_a_nan_is_undone_and_data_workers_keep_their_position(launcher, references):
     """The mark of step 8 comes from a worker that has loaded the mark of step 4."""
     faults = "--inject=kill:rank=0,step=5 --inject=nan-gradient:rank=1,step=6 --inject=raise:step=9"

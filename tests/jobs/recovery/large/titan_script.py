@@ -13,6 +13,7 @@ from pathlib import Path
 
 import torch
 from msgspec.structs import replace
+from torchtitan.hf_datasets.text_datasets import DATASETS
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
 from torchtitan.trainer import Trainer
 
@@ -24,7 +25,7 @@ from tests.support.step_gate import wait_for_step
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--out", type=Path)
 parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGTERM after this step")
-for flag in "plain", "experts", "graphs", "recompute", "no-copies":
+for flag in "plain", "experts", "graphs", "recompute", "no-copies", "shuffle":
     parser.add_argument(f"--{flag}", action="store_true")
 args, further = parser.parse_known_args()
 
@@ -40,6 +41,10 @@ def tested():
     config.parallelism.pipeline_parallel_schedule = "1F1B"
     config.comm.train_timeout_seconds = config.comm.init_timeout_seconds
     config.metrics.enable_tensorboard = True
+    if args.shuffle:
+        data = DATASETS[config.dataloader.dataset]
+        data.loader = lambda path: titan_config.paragraphs(path).shuffle(seed=1, buffer_size=50)
+        data.sample_processor = lambda sample: sample["text"][:20]
     if not args.recompute:
         config.activation_checkpoint, config.loss = None, config.loss.loss_fn
     return config

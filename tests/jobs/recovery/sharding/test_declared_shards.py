@@ -55,6 +55,12 @@ def test_a_shard_is_refused_if_the_job_may_shrink(launcher, launch):
     assert run.code == 2 and "remove --replace no" in run.stderr, run.text()
 
 
+def test_a_commit_before_the_optimizer_step_gets_one_line(launcher, launch):
+    early = PAGE.replace("        engine.step(", "        job.commit()\n        engine.step(")
+    run = launch(script=launcher.script(early), num_ranks=2).wait()
+    assert run.code == 0 and run.stderr.count("job.commit() came before") == 1, run.text()
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_check_finds_an_incomplete_adapter(tmp_path):
