@@ -200,7 +200,7 @@ $(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu examples/megatron/pyproject.toml
 	@$(PYTHON) -m venv --clear $(@D)
 	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
 	@sed 's/^datasets==.*/datasets==4.7.0/' $(<D)/constraints.txt >$(@D)/constraints.txt
-	@$(INSTALL_LARGE) deepspeed spmd_types torch_checkpointing tyro -e examples/megatron
+	@$(INSTALL_LARGE) deepspeed httpx spmd_types torch_checkpointing tyro -e examples/megatron
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
 
