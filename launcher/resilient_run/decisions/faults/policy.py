@@ -151,13 +151,9 @@ def _without_excuse(state: JobState, fault: Fault) -> Fault:
     The error has then come in a first call, too. So a new process would not help.
     """
     error, symptom = fault.error, state.exchange and state.exchange.finding.symptom
-    if error is None or not error.reentered or not symptom or _key(fault.step, error) != symptom:
-        return fault
-    return (
-        fault
-        if error.harm is Harm.MEMORY
-        else replace(fault, error=replace(error, reentered=False))
-    )
+    if error and error.harm is Harm.NONE and _key(fault.step, error) == symptom:
+        return replace(fault, error=replace(error, reentered=False))
+    return fault
 
 
 def _without_progress(state: JobState) -> FaultVerdict:
