@@ -11,7 +11,6 @@ process runs it twice.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Any
 
 import deepspeed
@@ -30,7 +29,7 @@ from resilient.adapter import (
     patch,
     require,
 )
-from resilient.adapter.data import FrameworkLoader, JobLoader
+from resilient.adapter.data import FrameworkLoader, Indexed, JobLoader
 from resilient.frameworks.names import DEEPSPEED, require_release
 
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
@@ -216,15 +215,21 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
     if engine._is_gradient_accumulation_boundary is not None:  # the script ends the steps itself
         return
     for name, loader in objects.items():
-        if isinstance(loader, JobLoader) and not isinstance(loader, FrameworkLoader):
-            with suppress(TypeError):  # iterable data is padded to whole steps
-                if len(loader) % size:
-                    raise ConfigError(
-                        f"{name} has {len(loader)} batches, so DeepSpeed would carry gradients "
-                        f"into the next epoch, where a fault loses them: use a multiple of {size}, "
-                        "or call engine.set_gradient_accumulation_boundary(loader.step_due) "
-                        "before job.protect() and before each forward pass"
-                    )
+        if not isinstance(loader, JobLoader) or isinstance(loader, FrameworkLoader):
+            continue
+        if isinstance(loader.source, Indexed):
+            if len(loader) % size:
+                raise ConfigError(
+                    f"{name} has {len(loader)} batches, so DeepSpeed would carry gradients "
+                    f"into the next epoch, where a fault loses them: use a multiple of {size}, "
+                    "or call engine.set_gradient_accumulation_boundary(loader.step_due) "
+                    "before job.protect() and before each forward pass"
+                )
+        elif loader.source.num_per_step % size:  # iterable data is padded to a multiple of this
+            raise ConfigError(
+                f"{name} may end within an accumulation of DeepSpeed, whose gradients a fault "
+                f"would lose: pass accumulate={size} to job.loader()"
+            )
 
 
 def _check_other(name: str, value: Any) -> None:

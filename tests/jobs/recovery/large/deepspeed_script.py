@@ -30,6 +30,7 @@ parser.add_argument(
     "--accumulate", type=int, default=2, help="the batches of the 8 samples of a step"
 )
 parser.add_argument("--stream", action="store_true", help="rank 1 lacks the batches of one step")
+parser.add_argument("--loader-accumulate", type=int, help="if it differs from --accumulate")
 for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
@@ -99,7 +100,8 @@ def with_loop(job) -> None:
         loader = DataLoader(data, 4, sampler=DistributedSampler(data))
     else:
         source, options = (shard, {}) if args.stream else (data, {"shuffle": True})
-        loader = job.loader(source, 8 // args.accumulate, accumulate=args.accumulate, **options)
+        accumulate = args.loader_accumulate or args.accumulate
+        loader = job.loader(source, 8 // args.accumulate, accumulate=accumulate, **options)
         objects = {"model": model} if args.naive else {"engine": engine, "optimizer": zero}
         job.protect(loader=loader, scheduler=None if args.forget else own, **objects)
     update = zero.optimizer.step
