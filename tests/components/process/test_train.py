@@ -164,7 +164,9 @@ def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: 
         agent.wait_all(ev.WorkerFailed, 0, [ranks[1]])
         agent.abort(0)
         reports = answers(agent, 0, ranks)
-        assert [type(report) for report in reports].count(ev.WorkerFailed) == 1, reports
+        # If the abort is late, a closed connection can end the collective of another rank first.
+        is_own = [isinstance(its, ev.WorkerFailed) and not its.in_collective for its in reports]
+        assert is_own == [False, True, False, False], reports
         agent.tell(wire.EndScript(1, "the same error again"))
         agent.wait(lambda: not agent.alive, "the end of all")
         assert [worker.status for worker in ranks] == [1, 1, 1, 1]

@@ -45,6 +45,7 @@ def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> P
 
 def write_step_1(state: Protected, directory: Path) -> str:
     state.commit(1)
+    state.disk.survey(1, lists=False)  # rank 0 may still be removing unfinished checkpoints
     state.disk.persist(1, str(directory))
     dist.barrier()
     return str(step_dir(directory, 1))
