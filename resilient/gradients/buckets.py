@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.state.snapshot import BufferCopies
 from resilient.torch_private.tensors import module_buffers, num_storage_uses
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the exchange begins early in the backward pass
@@ -160,12 +159,14 @@ class Buffers:
     def _find(self) -> None:
         """Find the buffers of the module, and allocate flat tensors for them."""
         self._places = [
-            (module_buffers(owner), name, buffer)
+            (module_buffers(owner), name, buffer, buffer.data)
             for owner in self._module.modules()
             for name, buffer in module_buffers(owner).items()
             if buffer is not None
         ]
-        buffers = [_writable(buffer) for buffer in self._module.buffers() if buffer.numel()]
+        # Autograd may have saved a buffer for a second backward pass, as it does for BatchNorm. It
+        # refuses this pass after a write that increases the version counter. `.data` does not.
+        buffers = [buffer.data for buffer in self._module.buffers() if buffer.numel()]
         self.layout = [(tuple(b.shape), str(b.dtype)) for b in buffers]
         self._flats: list[tuple[torch.Tensor, list[torch.Tensor], list[torch.Tensor]]] = []
         for device in dict.fromkeys(buffer.device for buffer in buffers):
@@ -184,8 +185,11 @@ class Buffers:
             self._flats.append((flat, views, mine))
 
     def _refresh(self) -> None:
-        """Find the buffers again if a forward pass has replaced a buffer by another tensor."""
-        if any(buffers.get(name) is not buffer for buffers, name, buffer in self._places):
+        """Find the buffers again if a buffer has got another tensor or other memory."""
+        if any(
+            buffers.get(name) is not buffer or (buffer.numel() and not buffer.is_set_to(data))
+            for buffers, name, buffer, data in self._places
+        ):
             layout, flats = self.layout, self._flats
             self._find()
             if self.layout == layout:  # the kept buffers must stay
@@ -209,7 +213,7 @@ class Buffers:
         """Write the kept buffers into the module."""
         self._refresh()
         for _, views, buffers in self._flats:
-            _write(list(zip(buffers, views, strict=True)))
+            torch._foreach_copy_(buffers, views)
 
     def keep_start(self) -> None:
         """Remember the current buffers, so that each microbatch can begin with them."""
@@ -219,36 +223,5 @@ class Buffers:
     def go_to_start(self) -> None:
         """Write the buffers of `keep_start` into the module."""
         self._refresh()
-        buffers = [buffer for _, _, buffers in self._flats for buffer in buffers]
-        _write(list(zip(buffers, self._start, strict=True)))
-
-
-def _write(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
-    """Write values into buffers.
-
-    Large buffers are written only if the values differ. Otherwise a constant buffer, such as a
-    causal mask, would count as changed, and be copied at each commit.
-
-    Args:
-        pairs: (buffer, value).
-    """
-    changed = [
-        (buffer, value)
-        for buffer, value in pairs
-        if buffer.nbytes <= BufferCopies.SMALL_BYTES or not torch.equal(buffer, value)
-    ]
-    if changed:
-        with torch.no_grad():
-            torch._foreach_copy_([b for b, _ in changed], [v for _, v in changed])
-
-
-def _writable(buffer: torch.Tensor) -> torch.Tensor:
-    """Return a tensor through which the buffer can be written after a backward pass.
-
-    Autograd may have saved the buffer for a second backward pass, as it does for BatchNorm. It
-    refuses this pass if the version counter of the buffer has increased. A write through `.data`
-    does not increase the counter. But for large buffers, the counter decides whether a commit
-    copies them again, so it must increase. Small buffers are copied at each commit.
-    """
-    is_small = buffer.nbytes <= BufferCopies.SMALL_BYTES
-    return buffer.data if is_small else buffer.detach()
+        if buffers := [buffer for _, _, buffers in self._flats for buffer in buffers]:
+            torch._foreach_copy_(buffers, self._start)

@@ -713,7 +713,7 @@ class Steps:
             self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()
         with self.votes.committing():
-            self._protected.commit(step, is_wary=is_held)
+            self._protected.commit(step)
         if is_held:
             self._move(StepPhase.STEPPING)
         # If an error has interrupted a section, the script has handled it.

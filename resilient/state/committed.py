@@ -1,29 +1,24 @@
-"""The state of the last committed step, and the ways to find out whether it is still intact.
+"""The state of the last committed step, and whether it is still intact.
 
 The parameters and the optimizer state are kept by reference, and are never copied on their device.
 So a process has a step only as long as nobody writes to these tensors. If no process has it after a
 fault, the job returns to the newest memory checkpoint. That repeats steps, but changes no bit.
 
-A write must therefore never go unnoticed. The hooks of the optimizers show their steps, and the
-version counters show most other writes. But they do not show a write through `.data`. There are two
-ways to find these, too:
+A script may write to them at any time, and by any means. So each commit begins a `Watch`, and **a
+step leaves its process only after the watch has shown that it has the bits of its commit.** This
+holds for a survivor that offers its state, and for the copy that becomes a checkpoint.
 
-* *Checksums* show whether a value has changed, but read the tensors. They watch sections, and a few
-  steps that show whether the script changes parameters before its optimizer step.
-* *Marks* on the memory cost nothing, and show each request for write access, also if no value
-  changes. They watch the code before the batches of an epoch, which runs again in each recovery.
+`KnownWrites` predicts where the script writes, so that the job can prepare for it. A wrong
+prediction costs time, but never a bit.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-import torch
-from torch import Tensor
-
-from resilient.state.fingerprint import checksum, checksums_of
 from resilient.state.objects.protectable import Replicated
-from resilient.state.snapshot import StateSnapshot, Tensors, local_of, same_bits, versions_of
+from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.state.watch import Watch
 from resilient.torch_private.tensors import mark_memory, take_marks
 
 NOTHING, PARAMETERS, EVERYTHING = range(3)
@@ -35,18 +30,19 @@ class CommittedState:
 
     Attributes:
         snapshot: the tensor state by reference, and copies of the metadata.
-        is_dirty: the tensors may have been changed, although their version counters are the same.
+        watch: has the checksums of the tensor state at the commit.
+        is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
         is_sealed: the arena has a checksum of these values; see keeping/sealing.py.
+
+    Args:
+        watch: of tensors with the same values. Otherwise the tensor state is read now.
     """
 
-    def __init__(self, snapshot: StateSnapshot) -> None:
+    def __init__(self, snapshot: StateSnapshot, watch: Watch | None = None) -> None:
         self.snapshot = snapshot
+        self.watch = watch or Watch(self.tensors())
         self.is_dirty = self.is_sealed = False
-        self._versions = self._read_versions()
-        self._checksums: tuple[int, dict[str, int]] | None = None  # of how much, and their values
         self._marks: dict[str, int] | None = None
-        self._unmarked: dict[str, int] = {}  # the checksums of memory that takes no mark
-        self._sample: tuple[Tensor, Tensor] | None = None  # a parameter, and some of its values
 
     @property
     def step(self) -> int:
@@ -57,88 +53,51 @@ class CommittedState:
         parts = (self.snapshot.parameters, self.snapshot.states)[:extent]
         return {key: tensor for part in parts for key, tensor in part.items()}
 
-    def _read_versions(self) -> list[int]:
-        return versions_of([*self.snapshot.parameters.values(), *self.snapshot.states.values()])
+    def written(self) -> set[str]:
+        """Return the names of the tensors that have other bits than at the commit.
 
-    def is_intact(self) -> bool:
-        """Return whether nothing is known of a write. Call `look` first, if there is a watch."""
-        return not self.is_dirty and self._read_versions() == self._versions
+        This reads the tensor state, and waits for the device. If the old values were written again,
+        as after the evaluation of an average, a tensor counts as untouched.
+        """
+        return self.watch.written(self.tensors())
+
+    def look(self) -> bool:
+        """Return whether the step is intact, and give it up otherwise; see `written`."""
+        self.is_dirty = self.is_dirty or bool(self.written())
+        return not self.is_dirty
 
     def accept(self) -> None:
         """Take the current values of the tensors for those of the step."""
-        self.is_dirty, self._versions = False, self._read_versions()
+        self.is_dirty, self.watch = False, Watch(self.tensors())
 
-    @property
-    def has_checksums(self) -> bool:
-        return self._checksums is not None
+    def extent_of(self, names: set[str]) -> int:
+        """Return how much of the tensor state is needed to include these tensors."""
+        if not names:
+            return NOTHING
+        return PARAMETERS if names <= self.snapshot.parameters.keys() else EVERYTHING
 
     @property
     def has_marks(self) -> bool:
         return self._marks is not None
 
-    def take_checksums(self, extent: int) -> None:
-        """Watch these tensors until `look`."""
-        self._checksums = extent, checksums_of(self.tensors(extent))
-
-    def drop_checksums(self) -> None:
-        self._checksums = None
-
-    def look(self) -> bool:
-        """End the watch with checksums, and return whether a value has changed.
-
-        If the old values were written again, as after the evaluation of an average, the state is
-        intact.
-        """
-        if self._checksums is None:
-            return False
-        (extent, before), self._checksums = self._checksums, None
-        has_changed = checksums_of(self.tensors(extent)) != before
-        self.is_dirty |= has_changed
-        self._versions[: len(before)] = versions_of(self.tensors(extent).values())
-        return has_changed
-
-    def take_sample(self) -> None:
-        """Keep a few values of a trained parameter. This does not wait for the device."""
-        for param in reversed(self.snapshot.parameters.values()):
-            if param.requires_grad and (values := _first_values(param)).numel():
-                self._sample = param, values.clone()
-                return
-
-    def check_sample(self) -> None:
-        """Notice if other weights have replaced those of `take_sample`, also through `.data`."""
-        if self._sample is not None:
-            self.is_dirty |= not same_bits(_first_values(self._sample[0]), self._sample[1])
-
     def mark(self) -> None:
-        """Watch all tensors until `take_marks`."""
-        tensors = self.tensors()
-        marks = {key: mark_memory(tensor) for key, tensor in tensors.items()}
-        self._marks = {key: mark for key, mark in marks.items() if mark}
-        self._unmarked = {key: checksum(tensors[key]) for key in marks.keys() - self._marks.keys()}
+        """Mark the memory of all tensors until `take_marks`, to predict what some code writes to.
 
-    def take_marks(self) -> int:
-        """End the watch with marks, and return how much of the state may have been written to."""
-        if self._marks is None:
-            return NOTHING
-        marks, self._marks, tensors = self._marks, None, self.tensors()
-        found = take_marks([tensors[key] for key in marks])
-        written = {key for key, mark in zip(marks, found, strict=True) if mark != marks[key]}
-        written |= {key for key, old in self._unmarked.items() if checksum(tensors[key]) != old}
-        if not written:
-            return NOTHING
-        return PARAMETERS if written <= self.snapshot.parameters.keys() else EVERYTHING
+        A mark shows a request for write access, also if no value changes this time.
+        """
+        self._marks = {key: mark_memory(tensor) for key, tensor in self.tensors().items()}
 
-
-def _first_values(tensor: Tensor) -> Tensor:
-    """Return a view of some elements of a tensor, whatever its strides are."""
-    local = local_of(tensor)
-    if local.layout is not torch.strided or not local.numel():
-        return torch.empty(0, device="cpu")
-    return local[(slice(8),) * min(local.ndim, 2) + (0,) * (local.ndim - 2)]
+    def take_marks(self) -> set[str]:
+        """Remove the marks. Return the tensors that have lost theirs, or changed without one."""
+        marks, self._marks, tensors = self._marks or {}, None, self.tensors()
+        marked = [key for key, mark in marks.items() if mark]
+        found = zip(marked, take_marks([tensors[key] for key in marked]), strict=True)
+        unmarked = {key: tensors[key] for key, mark in marks.items() if not mark}
+        return {key for key, mark in found if mark != marks[key]} | self.watch.written(unmarked)
 
 
 class KnownWrites(Replicated):
-    """Where the script writes to the tensor state, besides its optimizers.
+    """Where the script was seen to write to the tensor state, besides its optimizers.
 
     This is a protected object, so that a new process knows it, too. What was learned once is never
     forgotten, not even if the job returns to an older step.

@@ -44,9 +44,12 @@ class Scan:
                 self._to_host.start([(copy, found)])
                 self._extremes.append((list(tensors), copy))
 
-    def read_host(self) -> None:
-        """Read the tensors on the CPU, and release them."""
+    def read_host(self, copies: Mapping[str, Tensor] | None = None) -> None:
+        """Read the tensors on the CPU, or else these copies of them, and release them."""
         tensors, self._on_host = self._on_host, {}
+        if copies is not None:
+            found = {name: _numbers_in(copies[name]) for name in tensors}
+            tensors = {name: numbers for name, numbers in found.items() if numbers is not None}
         if tensors:
             with unobserved():
                 self._extremes.append((list(tensors), _extremes_of(tensors)))

@@ -189,12 +189,8 @@ class Protected:
         """
         self._before_step()
 
-    def commit(self, step: int, *, is_wary: bool = False) -> None:
+    def commit(self, step: int) -> None:
         """Record the current state as that of `step` committed steps.
-
-        Args:
-            is_wary: the step has run unusual code, which may have written to large buffers without
-                changing their version counters.
 
         Raises:
             ConfigError: a value cannot be kept, or cannot follow a mesh. The message names it.
@@ -204,7 +200,7 @@ class Protected:
         self.replicas.drop_unused()
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.replay.begin_batches()  # an epoch may have no batches
-        snapshot = self.live.commit(step, is_wary=is_wary, is_last=self.result.is_returning)
+        snapshot = self.live.commit(step, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
         self._sealing.seal()
@@ -222,10 +218,9 @@ class Protected:
                 with suppress(ConfigError):  # a value that cannot be kept may have ended the call
                     self.rank_state.keep(committed.step + 1)
             self.replay.undo_writes(committed)
-            if not committed.is_dirty:
-                committed.look()
-            self._sealing.check(committed)
         copies, in_memory = self.sources.describe()
+        if committed is not None and committed.is_dirty:
+            self.context.unseal()
         directory = self.context.checkpoint_directory
         if directory is not None and (copies or in_memory):
             self.rank_state.leave(checkpoint_writer, directory, in_memory, self._resumption.loaded)

@@ -2,14 +2,14 @@
 tensors.
 
 A snapshot has two parts. It refers to the tensor state (parameters and optimizer state), so
-creating a snapshot costs nothing. These tensors are valid until somebody writes to them, which
-their version counters show. The metadata (buffers, schedulers, gradient scalers, the position in
-the data) is copied.
+creating a snapshot costs nothing. These tensors are valid until somebody writes to them; see
+committed.py. The metadata (buffers, schedulers, gradient scalers, the position in the data) is
+copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import get_args
 
@@ -18,7 +18,7 @@ from torch import Tensor
 
 from resilient.state.boxes import Box
 from resilient.state.manifest import Entry, Kind, Metadata
-from resilient.torch_private.tensors import local_tensor, version_of
+from resilient.torch_private.tensors import local_tensor
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
@@ -115,6 +115,11 @@ class ToHost:
                 sources = [source for _, source in some]
                 self._pending.append((stream.record_event(), sources))
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether a copy from a device was started since the last call of `wait`."""
+        return bool(self._pending)
+
     def wait_for_copies(self) -> None:
         """Make the current stream of each device wait for the pending copies, so that the sources
         may be modified. This does not block the CPU thread."""
@@ -138,12 +143,6 @@ def _stream_of(device: torch.device) -> torch.Stream:
     return _streams[device]
 
 
-def versions_of(tensors: Iterable[Tensor]) -> list[int]:
-    """Return the version counters of the tensors, with which autograd counts in-place writes. Fused
-    optimizers do not increase them, so the hooks of the optimizers are needed, too."""
-    return list(map(version_of, tensors))
-
-
 def same_bits(a: Tensor, b: Tensor) -> bool:
     """Return whether two tensors are equal bit by bit. Unlike in `torch.equal`, a NaN is equal to
     itself."""
@@ -159,87 +158,40 @@ def same_bits(a: Tensor, b: Tensor) -> bool:
 class BufferCopies:
     """Copies of the buffers at the last commit. Each commit uses the same memory again.
 
-    A large buffer that nobody changes, such as a causal mask, is copied only once.
-    The version counter shows whether a buffer was changed, with two exceptions. Batch
-    norm kernels do not increase it, so `always` names their buffers. Nor does a write through
-    `.data`, with which some quantizers update their codebook. So all bits of a buffer are compared
-    in the first steps, and a few of them at each later commit. If they differ, the buffer is copied
-    at each commit from then on.
+    Each commit copies every buffer, also a constant one. To know that it is unchanged, the commit
+    would have to read it anyway, and to wait for the device; see watch.py.
     """
 
-    SMALL_BYTES = 1 << 16
-    NUM_COMPARED = 64
-
     def __init__(self) -> None:
-        self._copies: list[Tensor] = []  # of the buffers that change
-        self._layout: list[tuple[object, ...]] = []
-        self._static: dict[str, tuple[Tensor, int, Tensor]] = {}  # tensor, its version, the copy
-        self._changed_silently: set[str] = set()  # without increasing the version counter
+        self._copies: Tensors = {}
 
-    def take(
-        self,
-        step: int,
-        tensors: Tensors,
-        always: set[str],
-        *,
-        compare: bool,
-        is_apart: bool = False,
-    ) -> Tensors:
-        """Copy the buffers at a step.
+    def take(self, tensors: Tensors, *, is_apart: bool = False) -> Tensors:
+        """Return copies of the buffers.
 
         Args:
-            always: keys of buffers that are copied even if their version counter is the same.
-            compare: compare all bits of a buffer that seems to be unchanged, instead of a few.
             is_apart: the last result stays valid, and no later call overwrites this one.
         """
-        moving: list[str] = []
-        copies: Tensors = {}
-        for key in self._static.keys() - tensors.keys():
-            del self._static[key]
-        if not tensors:
-            return copies
-        for key, tensor in tensors.items():
-            small = tensor.nbytes <= self.SMALL_BYTES
-            if small or key in always or key in self._changed_silently:
-                moving.append(key)
-                continue
-            seen, version, copy = self._static.get(key, (None, -1, tensor))
-            if seen is tensor and version == version_of(tensor):
-                if self._differs(step, tensor, copy, compare):
-                    self._changed_silently.add(key)
-                    self._static.pop(key)
-                    moving.append(key)
-                    continue
-            else:
-                copy = local_of(tensor).clone()
-                self._static[key] = (tensor, version_of(tensor), copy)
-            copies[key] = copy
-        sources = [local_of(tensors[key]) for key in moving]
-        taken = [its.clone() for its in sources] if is_apart else self._copy_all(sources)
-        copies.update(zip(moving, taken, strict=True))
-        return copies
+        sources = {key: local_of(tensor) for key, tensor in tensors.items()}
+        if is_apart:
+            return {key: source.clone() for key, source in sources.items()}
+        # Memory that does not fit any more is freed first.
+        self._copies = {
+            key: copy
+            for key, copy in self._copies.items()
+            if key in sources and _form_of(copy) == _form_of(sources[key])
+        }
+        # On a device, one kernel copies many tensors, if they have the same type.
+        groups: dict[tuple[torch.device, torch.dtype], list[str]] = {}
+        for key, copy in self._copies.items():
+            groups.setdefault((copy.device, copy.dtype), []).append(key)
+        for keys in groups.values():
+            torch._foreach_copy_([self._copies[k] for k in keys], [sources[k] for k in keys])
+        self._copies = {
+            key: self._copies[key] if key in self._copies else source.clone()
+            for key, source in sources.items()
+        }
+        return dict(self._copies)
 
-    def _copy_all(self, tensors: list[Tensor]) -> list[Tensor]:
-        """Copy the tensors into the memory of the last call, if their shapes are the same."""
-        layout: list[tuple[object, ...]] = [
-            (t.shape, t.dtype, t.device, t.stride()) for t in tensors
-        ]
-        if layout != self._layout:
-            self._copies = []  # free the old memory first
-            self._copies, self._layout = [t.clone() for t in tensors], layout
-        elif tensors:
-            torch._foreach_copy_(self._copies, tensors)
-        return self._copies
 
-    def _differs(self, step: int, tensor: Tensor, copy: Tensor, compare: bool) -> bool:
-        """Return whether a buffer differs from its copy, although its version counter is the
-        same."""
-        if compare:
-            return local_of(tensor).shape != copy.shape or not same_bits(tensor, copy)
-        tensor = local_of(tensor)
-        if tensor.device.type != "cpu" or not tensor.is_contiguous():
-            return False  # the comparison would have to wait for the device
-        stride = max(1, tensor.numel() // self.NUM_COMPARED)
-        start = step * 7919 % stride
-        mine, kept = (t.detach().view(-1)[start::stride] for t in (tensor, copy))
-        return not same_bits(mine, kept)
+def _form_of(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.shape, tensor.dtype, tensor.device, tensor.stride()

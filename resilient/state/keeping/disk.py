@@ -90,8 +90,14 @@ class DiskSaver:
         if lists and self._publishes and not self._is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):
                 on_disk = next(iter(steps_in(self._context.directory())), 0)
-        words = [self._is_writing(), not self._live.has_step(step), on_disk]
-        is_busy, is_lost, on_disk = map(max, zip(*self._context.all_gather(words), strict=True))
+        checkpoints, is_writing = self._context.memory_checkpoints, self._is_writing()
+        must_wait = checkpoints is not None and checkpoints.must_wait
+        words = self._context.all_gather(
+            [is_writing, not self._live.has_step(step), on_disk, must_wait]
+        )
+        is_busy, is_lost, on_disk, any_must_wait = map(max, zip(*words, strict=True))
+        if checkpoints is not None:
+            checkpoints.must_wait |= bool(any_must_wait)
         return DiskSurvey(bool(is_busy), bool(is_lost), on_disk)
 
     def _is_writing(self) -> bool:
@@ -190,7 +196,9 @@ class DiskSaver:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
             part = self._live.part_to_store(step)
-            if poison := self._poison.of_copy(part).poison():
+            if not self._live.look():
+                problem = f"checkpoint of step {step} was not written: the script has changed it"
+            elif poison := self._poison.of_copy(part).poison():
                 problem = f"checkpoint of step {step} was not written: {poison}"
             else:
                 problem = checkpoint_writer.try_write(

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
-from functools import partial
 from operator import is_
 from typing import Any
 
@@ -106,12 +105,13 @@ class LiveState:
         return self.placement.is_cut and self.placement.num_shards > 1
 
     def has_step(self, step: int) -> bool:
-        """Return whether this process has the state of a step."""
-        return (
-            self.committed is not None
-            and self.committed.step == step
-            and self.committed.is_intact()
-        )
+        """Return whether this process has a step, as far as is known without `look`."""
+        committed = self.committed
+        return committed is not None and committed.step == step and not committed.is_dirty
+
+    def look(self) -> bool:
+        """Return whether the committed step is intact; see `CommittedState.look`."""
+        return self.committed is not None and self.committed.look()
 
     def snapshot(self, step: int) -> StateSnapshot:
         """Return the state of a step by reference.
@@ -158,19 +158,12 @@ class LiveState:
         return {param: copies[key] for key, param in self.registry.parameters.items()}
 
     def is_untouched(self) -> bool:
-        """Return whether the parameters and the optimizer state still have the restored values."""
-        committed = self.committed
+        """Return whether the parameters still have the restored values."""
         if self.keeps_copy:
-            return not self._differs_from_copy()
-        if committed is None or not committed.has_checksums:
-            return committed is None or committed.is_intact()
-        has_changed = committed.look()
-        committed.take_checksums(PARAMETERS)
-        return not has_changed
-
-    def _differs_from_copy(self) -> bool:
-        pairs = self.committed_parameters().items() if self.keeps_copy else ()
-        return any(checksum(param) != checksum(copy) for param, copy in pairs)
+            pairs = self.committed_parameters().items()
+            return all(checksum(param) == checksum(copy) for param, copy in pairs)
+        committed = self.committed
+        return committed is None or not committed.watch.written(committed.tensors(PARAMETERS))
 
     def distrust(self, storages: Set[StorageWeakRef]) -> None:
         """Give up the state if it has one of these storages, which an aborted collective may have
@@ -202,9 +195,7 @@ class LiveState:
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return
-        if self.known_writes.early:
-            committed.drop_checksums()
-        elif committed.look() and not committed.has_marks:
+        if self._looks_for_early_writes(committed) and not committed.look():
             self.known_writes.learn(early=PARAMETERS)
             if context.rank == 0:  # the other ranks run the same script
                 context.note(
@@ -212,6 +203,18 @@ class LiveState:
                     "repeats the steps since the newest memory checkpoint"
                 )
         committed.is_dirty = True
+
+    def _looks_for_early_writes(self, committed: CommittedState) -> bool:
+        """Return whether to find out if this step has changed the state before its optimizer.
+
+        This only serves `KnownWrites`, and reads the state once more. So it happens in the first
+        steps of a job, and then in fewer and fewer steps. A recovery from memory knows the result.
+        """
+        if self.known_writes.early or committed.has_marks:
+            return False
+        resumed, step = self._context.resume_point, committed.step
+        first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
+        return step - first_step < FIRST_STEPS or (step > resumed.step and is_comparison_due(step))
 
     def count_step(self, *_: Any) -> None:
         """Note that an optimizer has stepped. This is its hook."""
@@ -235,11 +238,10 @@ class LiveState:
 
     # ------------------------------------------------------------ reading the objects
 
-    def commit(self, step: int, *, is_wary: bool, is_last: bool) -> StateSnapshot:
+    def commit(self, step: int, *, is_last: bool) -> StateSnapshot:
         """Record the current state as that of `step` committed steps, and return it.
 
         Args:
-            is_wary: see `Protected.commit`.
             is_last: the train function has returned.
         """
         assert self.registry is not None
@@ -248,7 +250,7 @@ class LiveState:
             with suppress(ConfigError) if is_last else nullcontext():
                 self._look_again()
         self.num_commits += 1
-        return self._record(step, self.rank_state.commit(step), is_wary=is_wary).snapshot
+        return self._record(step, self.rank_state.commit(step)).snapshot
 
     def follow_modules(self) -> None:
         """Find the parts of the modules that the script has replaced since the last commit."""
@@ -285,28 +287,20 @@ class LiveState:
         state_dicts = self.registry.state_dict_names() if has_disk else {}
         self._names = Manifest(aliases=self.registry.aliases, state_dicts=state_dicts)
 
-    def _record(self, step: int, of_rank: RankSnapshot, *, is_wary: bool = False) -> CommittedState:
+    def _record(self, step: int, of_rank: RankSnapshot) -> CommittedState:
         """Record the current state as that of a step, and return it. See `read`."""
         assert self.registry is not None
-        self.committed = self.read(step, of_rank, is_wary=is_wary)
+        self.committed = self.read(step, of_rank)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
         if self._context.page is not None:
             self._context.page.set_shard(self.placement.shard, self.placement.num_shards)
         return self.committed
 
-    def read(
-        self,
-        step: int,
-        of_rank: RankSnapshot,
-        *,
-        is_wary: bool = False,
-        is_apart: bool = False,
-    ) -> CommittedState:
+    def read(self, step: int, of_rank: RankSnapshot, *, is_apart: bool = False) -> CommittedState:
         """Return the current state as that of a step.
 
         Args:
             of_rank: the result of `RankState.commit`.
-            is_wary: see `commit`.
             is_apart: the state of the last commit must stay valid, so its memory is not used.
         """
         registry = self.registry
@@ -315,24 +309,16 @@ class LiveState:
         optimizers = {entry.name: entry.state_dict() for entry in registry.optimizers}
         metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields)
         states = self._all_states(registry)
-        compare = is_wary or is_apart or self.num_commits <= FIRST_STEPS
-        of_buffers, of_fields = (
-            partial(its.take, step, compare=compare, is_apart=is_apart) for its in self._copies
-        )
-        buffers = of_buffers(registry.read_buffers(), registry.always)
+        of_buffers, of_fields = self._copies
+        buffers = of_buffers.take(registry.read_buffers(), is_apart=is_apart)
         shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
-        others |= of_fields(fields, set())
+        others |= of_fields.take(fields, is_apart=is_apart)
         parameters = registry.parameters
         if self.keeps_copy:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
-        state = CommittedState(StateSnapshot(step, metadata, *tensors, self._entries))
-        if self._is_watched(step):
-            state.take_checksums(PARAMETERS)
-        if self._context.checkpoint_directory is not None:
-            state.take_sample()  # for `KeptResult.end_function`
-        return state
+        return CommittedState(StateSnapshot(step, metadata, *tensors, self._entries))
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
         """Return the state that the optimizers have read last, and update the entries."""
@@ -343,17 +329,6 @@ class LiveState:
             self._states = {key: t for source in sources for key, t in source.items()}
             self._state_sources, self._entries = sources, registry.all_entries()
         return self._states
-
-    def _is_watched(self, step: int) -> bool:
-        """Return whether checksums must show if the next step changes parameters early.
-
-        Unless the script is known to do so, they watch the first steps of a job, and then fewer and
-        fewer steps. A recovery from memory needs none.
-        """
-        resumed = self._context.resume_point
-        first_step = 0 if resumed.kind is ResumeKind.MEMORY else resumed.step
-        is_sample = step > resumed.step and is_comparison_due(step)
-        return bool(self.known_writes.early) or step - first_step < FIRST_STEPS or is_sample
 
 
 def host_copies(tensors: Tensors, old: Tensors) -> Tensors:

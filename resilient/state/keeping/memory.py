@@ -147,14 +147,15 @@ class MemorySaver:
             self._pinned_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
         is_new = self.pin(step)
         is_wanted = request or (is_new and checkpoints.can_write)
-        if not is_wanted or not live.has_step(step):
+        if not is_wanted or live.committed is None or not live.has_step(step):
             return False
         # A rank pins only one record for each step, and the first copy of the shards needs it. So a
         # copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
         label = live.label_of(live.snapshot(step), "memory")
         gate = self._poison.of_copy(part := live.part_to_store(step))
-        has_begun = checkpoints.begin(label, part, request, is_kept=is_kept, gate=gate)
+        watch = live.committed.watch
+        has_begun = checkpoints.begin(label, part, request, watch=watch, is_kept=is_kept, gate=gate)
         self._wait_if_written_early(step)
         return has_begun
 

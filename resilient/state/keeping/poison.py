@@ -75,9 +75,10 @@ class PoisonCheck(Replicated):
     def in_committed(self) -> Poison | None:
         """Return the poison in the committed step, unless that is lost. This waits, too."""
         committed = self._live.committed
-        if not self.is_on or committed is None or not committed.is_intact():
+        if not self.is_on or committed is None or committed.is_dirty:
             return None
-        return _first(committed.step, Scan(committed.tensors()).grades(), self.accepted)
+        poison = _first(committed.step, Scan(committed.tensors()).grades(), self.accepted)
+        return poison if poison and committed.look() else None
 
     def of_copy(self, part: Part) -> CopyCheck:
         """Begin to scan a part that is to become a checkpoint. This does not wait for a device."""

@@ -25,13 +25,13 @@ class Replay:
         self._context = context
         self._live = live
         self._changes = changes
-        self._saved: tuple[int, Tensors] = NOTHING, {}  # see `expect_repetition`
+        self._saved: Tensors = {}  # see `expect_repetition`
 
     def release(self) -> None:
         """Undo the writes of code that was interrupted, and free what was saved for this."""
         if self._live.committed is not None:
             self.undo_writes(self._live.committed)
-        self._saved = NOTHING, {}
+        self._saved = {}
 
     def rewind_rng(self) -> None:
         """Set the random number generators back to the committed step, when the first batch is
@@ -78,7 +78,7 @@ class Replay:
         assert live.committed is not None
         extent = max(live.known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
         tensors = live.committed.tensors(extent).items()
-        self._saved = extent, {key: local_of(its).to("cpu", copy=True) for key, its in tensors}
+        self._saved = {key: local_of(tensor).to("cpu", copy=True) for key, tensor in tensors}
 
     def rewind_modules(self) -> None:
         """Restore the modules and the state of the optimizers to the committed step.
@@ -92,7 +92,10 @@ class Replay:
         committed, registry = live.committed, live.registry
         if committed is None or registry is None:
             return
-        if not self.undo_writes(committed):
+        self.undo_writes(committed)
+        if written := committed.written():
+            live.known_writes.learn(before_batches=committed.extent_of(written))
+            committed.is_dirty = True
             raise CheckpointMissing(
                 "the code between job.protect() and the batches has written to parameters or "
                 "optimizer state, which it did not before the fault: load weights before "
@@ -108,22 +111,21 @@ class Replay:
 
     def begin_batches(self) -> None:
         """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""
-        self._saved = NOTHING, {}
+        self._saved = {}
         if self._live.committed is not None:
             self.undo_writes(self._live.committed)
 
-    def undo_writes(self, committed: CommittedState) -> bool:
-        """Take the marks, and write back what was saved. Return whether the state is as before."""
-        written, (extent, saved) = committed.take_marks(), self._saved
-        self._live.known_writes.learn(before_batches=written)
-        if written > extent:
-            committed.is_dirty = True
-        elif written:
-            tensors = committed.tensors()
-            for key, copy in saved.items():
-                local_of(tensors[key]).copy_(copy)
-            committed.accept()
-        return written <= extent
+    def undo_writes(self, committed: CommittedState) -> None:
+        """Take the marks, learn from them, and write back what was saved."""
+        if not committed.has_marks:
+            return
+        touched, tensors = committed.take_marks(), committed.tensors()
+        self._live.known_writes.learn(before_batches=committed.extent_of(touched))
+        for key in committed.watch.written({key: tensors[key] for key in self._saved}):
+            if (local := local_of(tensors[key])).shape == self._saved[key].shape:
+                local.copy_(self._saved[key])
+        if committed.watch.written({key: tensors[key] for key in touched - self._saved.keys()}):
+            committed.is_dirty = True  # this is no early write of the next step
 
     def drop_added_groups(self) -> None:
         """Remove what the script has added to the optimizers after `protect`, because the code

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from msgspec import structs
 
 from resilient.host_memory import free_memory_bytes
-from resilient.state.committed import PARAMETERS, CommittedState
+from resilient.state.committed import CommittedState
 from resilient.state.fingerprint import checksums_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState, host_copies
@@ -79,28 +79,22 @@ class KeptResult:
         self._result = None  # frees its memory
         if is_committed:
             self._replay.begin_batches()
-            committed.look()
-            if not committed.is_intact():
+            if not committed.look():
                 return
-            state = live.committed = self._set_apart(
-                committed.snapshot
-            )  # a stop may come before the return
+            state = live.committed = self._set_apart(committed)  # a stop may come before the return
         else:
             state = live.read(committed.step, live.rank_state.read(), is_apart=True)
-            state = self._set_apart(state.snapshot)
+            state = self._set_apart(state)
         self._result = _Result(state, checksums_of(registry.parameters))
 
-    def _set_apart(self, snapshot: StateSnapshot) -> CommittedState:
-        """Return a state that survives a write to the parameters, or else notices it."""
-        if self._live.keeps_copy:
-            return CommittedState(snapshot)
-        parameters = {key: local_of(its) for key, its in snapshot.parameters.items()}
-        num_bytes = sum(its.nbytes for its in parameters.values())
-        if num_bytes < self._share_of_memory() * free_memory_bytes():
-            return CommittedState(replace(snapshot, parameters=host_copies(parameters, {})))
-        state = CommittedState(snapshot)
-        state.take_checksums(PARAMETERS)
-        return state
+    def _set_apart(self, state: CommittedState) -> CommittedState:
+        """Return a state that survives a write to the parameters, if the host has room for them."""
+        snapshot = state.snapshot
+        parameters = {key: local_of(param) for key, param in snapshot.parameters.items()}
+        num_bytes = sum(param.nbytes for param in parameters.values())
+        if not self._live.keeps_copy and num_bytes < self._share_of_memory() * free_memory_bytes():
+            snapshot = replace(snapshot, parameters=host_copies(parameters, {}))
+        return CommittedState(snapshot, state.watch)
 
     def _share_of_memory(self) -> float:
         """Return how much of the free memory this rank may use for a copy of its parameters."""
@@ -134,7 +128,6 @@ class KeptResult:
         Only the objects of the runtime come from the later state. They know that the epoch is over.
         """
         assert self._result is not None and self._live.registry is not None
-        self._result.state.look()
         # The result may be the committed state, which must keep its version until a section ends.
         state = copy(self._result.state)
         self._result = self._result._replace(state=state)
@@ -157,11 +150,7 @@ class KeptResult:
         if committed is None or self._live.registry is None or committed.is_dirty:
             return
         committed.take_marks()  # there are some if no epoch was left
-        committed.look()
-        if self._context.checkpoint_directory is None:
-            if (arena := self._context.arena) and arena.has_changed(committed.tensors()):
-                committed.is_sealed = False
-                arena.unseal()
+        if not committed.look() and self._context.checkpoint_directory is None:
+            committed.is_sealed = False
+            self._context.unseal()
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state
-        else:
-            committed.check_sample()

@@ -73,17 +73,3 @@ class Sealing:
                 f"if rank {self._context.rank} dies, the job returns to a checkpoint, because its "
                 f"state cannot outlive it: {error}"
             )
-
-    def check(self, committed: CommittedState) -> None:
-        """Give up the committed step if it differs from its seal, after a fault.
-
-        A rank may have died just before a write that nothing else has noticed here. This write
-        would then reach only some shards twice. For the same reason, a restore does not combine an
-        arena with the state of a survivor that has no seal.
-        """
-        if (arena := self._context.arena) is None:
-            return
-        if committed.is_sealed and committed.is_intact():
-            committed.is_dirty = arena.has_changed(committed.tensors())
-        if not committed.is_intact():
-            arena.unseal()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from resilient.protocol.model import Version
-from resilient.state.committed import EVERYTHING, CommittedState
+from resilient.state.committed import CommittedState
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
@@ -56,12 +56,8 @@ class SectionCommit:
         """Prepare for code after a commit that may change the state, such as an evaluation."""
         self._context.wait_for_copies()
         committed = self._live.committed
-        if committed is not None and not committed.has_marks:  # else these watch the section, too
-            committed.look()
-            if committed.is_intact():
-                committed.take_checksums(EVERYTHING)
-            else:
-                committed.is_dirty = True
+        if committed is not None and not committed.has_marks:  # else `Replay` watches this code
+            committed.look()  # a write before the section belongs to the next step
 
     def prepare(self) -> None:
         """Read the changes of a section, such as a new learning rate. The vote comes next."""
@@ -75,7 +71,6 @@ class SectionCommit:
         record = of_rank.record
         if not committed.is_dirty or has_result:
             self._replay.begin_batches()  # an epoch may have no batches
-            committed.look()
             state = live.read(committed.step, of_rank, is_apart=True)
             state = self._result.in_place_of(state.snapshot) if has_result else state
             record = state.snapshot.metadata.record

@@ -49,14 +49,19 @@ class OwnPart:
     def open(self, label: StateCopy) -> Part:
         return self._live.part_of(self._states()[label].snapshot)
 
+    def look(self) -> None:
+        """Give up each state that has not the bits of its commit. The script may have run."""
+        if self._live.look() and (prepared := self._sections.prepared()) is not None:
+            prepared.look()
+
     def _states(self) -> dict[StateCopy, CommittedState]:
         live = self._live
         states: dict[SourceName, CommittedState | None]
         states = {"live": live.committed, "prepared": self._sections.prepared()}
         return {
-            live.label_of(its.snapshot, name): its
-            for name, its in states.items()
-            if its and its.is_intact()
+            live.label_of(state.snapshot, name): state
+            for name, state in states.items()
+            if state and not state.is_dirty
         }
 
 
@@ -92,6 +97,7 @@ class Sources:
 
     def _copies(self) -> dict[StateCopy, Callable[[], Part]]:
         """Return the copies in all places except the disk, nearest first."""
+        self._own.look()
         sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
         of_node = self._context.arena, self._context.memory_checkpoints
         return copies_in(*sources, *(its for its in of_node if its is not None))
@@ -99,6 +105,7 @@ class Sources:
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
         job may return."""
+        self._own.look()
         found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
         found += self._context.arena.adopted if self._context.arena else []
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
@@ -129,6 +136,7 @@ class Sources:
         Args:
             trusts_arena: leave the own shard out if it outlives this process in the arena.
         """
+        self._own.look()
         arena, is_shard = self._context.arena, self._live.placement.num_shards > 1
         if trusts_arena and is_shard and arena is not None and arena.is_sealed():
             return list(self.borrowed)

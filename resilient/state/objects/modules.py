@@ -33,11 +33,6 @@ class BufferSlot(NamedTuple):
     owner: nn.Module
     attribute: str
 
-    @property
-    def changes_silently(self) -> bool:
-        """Whether the buffer is known to change without increasing its version counter."""
-        return hasattr(self.owner, "track_running_stats")  # all kinds of batch norm
-
     def get(self) -> Tensor | None:
         return module_buffers(self.owner).get(self.attribute)
 

@@ -71,7 +71,6 @@ class ProtectedObjects:
         declared: the `Protectable` objects of the script, by name.
         shards: those of them that are a `Shard`.
         entries: of the parameters, and of the buffers as they were at `job.protect`.
-        always: keys of buffers that change without increasing their version counter.
         aliases: for each further name of a tied parameter, its name in `parameters`.
         own_formats: the names of the optimizers that are read with `state_dict()`.
         of_rank: the objects that may differ between the ranks, by name.
@@ -99,7 +98,6 @@ class ProtectedObjects:
         self.parameters: Tensors = {}
         self.aliases: dict[str, str] = {}
         self._names: dict[int, str] = {}  # of parameters, by id
-        self.always: set[str] = set()
         self.optimizers: list[ProtectedOptimizer] = []
         self.own_formats: list[str] = []
         self.scalers: list[torch.amp.GradScaler] = []
@@ -185,8 +183,6 @@ class ProtectedObjects:
                 self._check(buffer, key := f"{name}.{path}")
                 self._claimed.add(id(buffer))
                 self._buffers[key] = slot
-                if slot.changes_silently:
-                    self.always.add(key)
 
     def _add_parameters(self, name: str, value: Protectable) -> None:
         for path, tensor in tensors_of(name, value).items():

@@ -6,6 +6,10 @@ forward and backward passes run. `wait_for_copies` waits for the end of the copy
 changes the state. A checkpoint on disk also begins as such a copy. The writer process then writes
 the copy to disk.
 
+The script may write to the state meanwhile. **So a copy counts only after the watch of its commit
+has read it back.** A copy that differs is *torn*. After the first torn copy of any rank, all ranks
+wait for each copy before the script goes on.
+
 All ranks agree on the steps of these checkpoints, because each rank must keep its own small
 state of exactly these steps. To agree, the ranks exchange their
 `Readiness` at each checkpoint. They compute the interval from the times in these reports; see
@@ -49,8 +53,9 @@ from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.copy_interval import MIN_INTERVAL, QUIET_STEPS, Pace, interval
 from resilient.state.places.part_files import PartImage, Piece, read_image, view_of
-from resilient.state.snapshot import ToHost, versions_of
+from resilient.state.snapshot import Tensors, ToHost
 from resilient.state.threads import start_thread
+from resilient.state.watch import Watch
 
 AUTOMATIC = -1
 """Stands for the interval that copy_interval.py chooses."""
@@ -91,8 +96,8 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
 class CopyGate(Protocol):
     """A scan of the tensors of a copy; see keeping/poison.py."""
 
-    def read_host(self) -> None:
-        """Read the tensors on the CPU, which may change afterwards."""
+    def read_host(self, copies: Tensors | None = None) -> None:
+        """Read these copies of the tensors on the CPU, which may have changed since."""
 
     def poison(self) -> Poison | None:
         """Return why the copy must not become a checkpoint, or None."""
@@ -107,6 +112,7 @@ class Readiness(NamedTuple):
         slowdown_us, num_samples: see `Pace`.
         step_us: the time of a step.
         progress: the progress of its shard of the last checkpoint, from _SENDING to _DONE.
+        must_wait: see `MemoryCheckpoints`.
     """
 
     status: int
@@ -115,6 +121,7 @@ class Readiness(NamedTuple):
     num_samples: int
     step_us: int
     progress: int
+    must_wait: int = 0
 
 
 class CopyRole(NamedTuple):
@@ -199,8 +206,7 @@ class MemoryCheckpoints:
         every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
         training_thread_s: processor time that the training thread has spent on the last checkpoint.
         pace: is given the time of each step.
-        must_wait: the script changes parameters between a commit and the next optimizer step, so a
-            copy must be complete before the script continues.
+        must_wait: a copy was torn, so each one must be complete before the script continues.
 
     Args:
         memory: memory of the node.
@@ -372,7 +378,7 @@ class MemoryCheckpoints:
         progress, copy = self._progress(), self._copies.get(self._role.own)
         delay_s = self.training_thread_s + (copy.waited_s if copy else 0.0)
         cost = int(1e6 * delay_s), int(1e6 * self.pace.slowdown_s), self.pace.num_samples
-        return Readiness(self._status, *cost, int(1e6 * step_s), progress)
+        return Readiness(self._status, *cost, int(1e6 * step_s), progress, self.must_wait)
 
     def _progress(self) -> int:
         """Return the progress of this rank's shard of the last checkpoint."""
@@ -404,6 +410,7 @@ class MemoryCheckpoints:
         else:
             self._status = _READY
         statuses = {its.status for its in reports}
+        self.must_wait |= any(report.must_wait for report in reports)
         self._conclude(step, min(its.progress for its in reports))
         is_time = step >= self._next
         begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
@@ -582,6 +589,7 @@ class MemoryCheckpoints:
         part: Part,
         request: DiskRequest | None = None,
         *,
+        watch: Watch | None = None,
         is_kept: bool = True,
         gate: CopyGate | None = None,
     ) -> bool:
@@ -589,7 +597,9 @@ class MemoryCheckpoints:
 
         Args:
             label: says to which version, generation and shard the state belongs.
-            part: the state. Its tensors must not change before `wait_for_copies`.
+            part: the state.
+            watch: knows the right bits of the tensors that it has. The others must not change
+                before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
             is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
             gate: must find nothing before the copy counts as complete.
@@ -625,13 +635,13 @@ class MemoryCheckpoints:
         mapped, frozen = self._slots[slot], image.frozen
         first = self._memory.keep_frozen(slot, frozen)
         pieces = [its for its in image.pieces if its[0] >= first]
-        # The copy outlives this call, and must not keep the tensors alive.
-        texts = [(start, its) for start, its in pieces if isinstance(its, bytes)]
+        for start, piece in pieces:
+            if isinstance(piece, bytes):
+                mapped.data[start : start + len(piece)] = piece
 
-        def done(problem: str) -> None:
+        def done(problem: str, is_torn: bool) -> None:
+            self.must_wait |= is_torn
             if not problem:
-                for start, text in texts:
-                    mapped.data[start : start + len(text)] = text
                 self._memory.set_frozen(slot, frozen)
                 if request is not None:
                     self._memory.submit(checkpoint)
@@ -642,7 +652,8 @@ class MemoryCheckpoints:
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        self._copies[slots] = _Copy(mapped.pairs(pieces), done, gate)
+        check = _ReadBack(part, watch, mapped.data, num_bytes, has_frozen=not first)
+        self._copies[slots] = _Copy(mapped.pairs(pieces), check, done, gate)
         if self.must_wait:
             self.wait_for_copies()
         return True
@@ -673,7 +684,6 @@ class MemoryCheckpoints:
         """Wait until the state may change."""
         for copy in self._copies.values():
             copy.wait_for_copies(self.is_aborted)
-            self.must_wait |= copy.is_torn
 
     def stop(self) -> None:
         """Stop the copy in progress, because the state is about to be replaced.
@@ -762,36 +772,64 @@ class _MappedSlot:
             torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
 
 
+class _ReadBack:
+    """Compares the image in a slot with the watch of its commit. It keeps no tensor alive.
+
+    Args:
+        has_frozen: the frozen parameters are copied, too. Otherwise they were compared before.
+    """
+
+    def __init__(
+        self, part: Part, watch: Watch | None, data: mmap.mmap, num_bytes: int, *, has_frozen: bool
+    ) -> None:
+        self._watch, self._data, self._num_bytes = watch or Watch({}), data, num_bytes
+        self._watch.fetch()
+        entries, is_apart = part.manifest.entries, part.manifest.frozen_id and not has_frozen
+        self._is_on_cpu = {
+            name: tensor.is_cpu
+            for name, tensor in part.tensors.items()
+            if name in self._watch and not (is_apart and entries[name].is_frozen)
+        }
+
+    def copies(self) -> Tensors:
+        """Return the tensors in the slot, as a restore would read them."""
+        return read_image(memoryview(self._data)[: self._num_bytes])[0].tensors
+
+    def torn(self, copies: Tensors, *, of_cpu: bool) -> set[str]:
+        """Return the names of the wrong copies, of the tensors on the CPU or of the other ones."""
+        names = (name for name, is_on_cpu in self._is_on_cpu.items() if is_on_cpu == of_cpu)
+        return self._watch.written({name: copies[name] for name in names})
+
+
 class _Copy:
     """A copy of the state that a background thread is making.
 
     The copies of GPU tensors must follow the work that is queued on the current stream. So the
-    training thread starts these copies.
+    training thread starts these copies. If that of the CPU tensors is torn, the thread repeats it
+    when the training waits. The script has often put its weights back by then.
 
     Attributes:
         waited_s: the time that the training thread has waited.
-        is_torn: the script has changed a tensor while it was copied.
 
     Args:
         pairs: (copy, source) for each tensor.
-        done: is called at the end, with the reason why the copy has failed, or with "".
+        done: is called at the end. It gets the reason why the copy has failed, or "", and whether
+            the script has written to a tensor while it was copied.
         gate: see `MemoryCheckpoints.begin`.
     """
 
     def __init__(
         self,
         pairs: Sequence[tuple[Tensor, Tensor]],
-        done: Callable[[str], None],
+        check: _ReadBack,
+        done: Callable[[str, bool], None],
         gate: CopyGate | None,
     ) -> None:
         self.waited_s = 0.0
-        self.is_torn = False
-        self._done = done
-        self._sources = [source for _, source in pairs]
-        self._versions = versions_of(self._sources)
-        self._lock = threading.Lock()
+        self._check, self._done = check, done
         self._may_change = False  # True after `wait_for_copies`: the sources may change
-        self._is_stopped = False
+        self._is_stopped = self._was_torn = False
+        self._is_awaited = threading.Event()  # set when the training thread waits for the copy
         self._is_read = threading.Event()  # set when the CPU tensors have been copied
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()
@@ -800,46 +838,56 @@ class _Copy:
 
     def _run(self, gate: CopyGate | None) -> None:
         try:
-            with torch.no_grad():
-                for copy, source in self._on_cpu:
-                    if self._is_stopped:
-                        raise CheckpointError("the generation has ended during the copy")
-                    copy.copy_(source)
-            if gate is not None:
-                gate.read_host()
-            self._look_for_changes()
-            self._is_read.set()
-            self._to_host.wait()
-            self._look_for_changes()
-            if self.is_torn:
-                raise CheckpointError("the script has changed parameters between two steps")
-            poison = None if gate is None else gate.poison()
-            self._done(str(poison or ""))
+            self._done(self._copy_and_check(gate), self._was_torn)
         except Exception as error:
-            self._done(str(error) or type(error).__name__)
+            self._done(str(error) or type(error).__name__, self._was_torn)
         finally:
-            with self._lock:  # an optimizer may replace its tensors, whose memory is then free
-                self._sources, self._versions, self._on_cpu = [], [], []
+            self._on_cpu = []  # an optimizer may replace its tensors, whose memory is then free
             self._is_read.set()
 
-    def _look_for_changes(self) -> None:
-        with self._lock:
-            if not self._may_change:
-                self.is_torn |= versions_of(self._sources) != self._versions
+    def _copy_and_check(self, gate: CopyGate | None) -> str:
+        """Return why the copy must not become a checkpoint, or ""."""
+        check = self._check
+        self._copy_on_cpu()
+        if torn := check.torn(copies := check.copies(), of_cpu=True):
+            self._was_torn = True
+            self._is_awaited.wait()
+            self._copy_on_cpu()
+            torn = check.torn(copies := check.copies(), of_cpu=True)
+        if gate is not None:
+            gate.read_host(copies)
+        self._is_read.set()
+        if self._to_host.is_pending:
+            self._to_host.wait()
+            torn |= check.torn(check.copies(), of_cpu=False)
+        if torn:
+            self._was_torn = True
+            return (
+                f"the script has changed {min(torn)} between two steps, while it was copied. From "
+                "now on, the training waits for each copy"
+            )
+        return str((gate and gate.poison()) or "")
+
+    def _copy_on_cpu(self) -> None:
+        with torch.no_grad():
+            for copy, source in self._on_cpu:
+                if self._is_stopped:
+                    raise CheckpointError("the generation has ended during the copy")
+                copy.copy_(source)
 
     def wait_for_copies(self, is_aborted: Callable[[], bool]) -> None:
         if self._may_change:
             return
         began_s = time.monotonic()
+        self._is_awaited.set()
         while not self._is_read.wait(_ABORT_CHECK_S):
             self._is_stopped |= is_aborted()
-        self._look_for_changes()
-        with self._lock:
-            self._may_change = True
+        self._may_change = True
         self._to_host.wait_for_copies()
         self.waited_s += time.monotonic() - began_s
 
     def join(self) -> None:
+        self._is_awaited.set()
         self._thread.join()
 
     def stop(self) -> None:

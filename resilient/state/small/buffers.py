@@ -4,19 +4,16 @@ Torch does not keep buffers equal on all ranks. DDP broadcasts them only before 
 FSDP2 never does. So the statistics of BatchNorm, for example, differ at each commit. A rank keeps
 such buffers in its record; see rank_state.py. A replacement gets all others from another rank.
 
-Reading a buffer waits for the device, so a record has only those that may differ. The comparisons
-of the ranks sort the buffers into three kinds:
-
-* They have differed. They are in each record.
-* They were written, and are still equal, as with SyncBatchNorm. They are in no record.
-* They were not written, like a constant mask. After the first write to one of them, they are in the
-  records until the next comparison.
+A record is written and sent in each step, so it leaves out a *constant* buffer, such as a mask.
+Such a buffer has been equal on all ranks and unchanged since their first comparison. A `Watch`
+shows its first change, which may happen on some ranks only. Their records then also have the old
+value, for the ranks that have not changed it.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -24,16 +21,19 @@ from torch import Tensor, nn
 
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
+from resilient.state.snapshot import Tensors
+from resilient.state.watch import Watch
 from resilient.torch_private.tensors import (
     is_dtensor,
     is_saved,
     module_buffers,
     submodules,
-    version_of,
 )
 
 PREFIX = "buffers of "
 """This text and the name of a protected module are the name of its `ModuleBuffers`."""
+
+_OLD = " before"  # ends the name of the old value of a field that was constant
 
 
 class ModuleBuffers(Fields):
@@ -53,8 +53,8 @@ class ModuleBuffers(Fields):
             f"{name} #{zlib.crc32(' '.join(by_path).encode()):08x}": (name, [*by_path.values()])
             for name, by_path in owners.items()
         }
-        self._differing: list[str] = []
-        self._marks: dict[str, Any] = dict.fromkeys(self._places)  # of the unwritten fields
+        self._constants: dict[str, bytes] = {}  # the values of the constant fields
+        self._watch: Watch | None = None  # of these fields, from the first comparison on
 
     def _buffers(self, field: str) -> list[Tensor]:
         """Return the buffers of a field. They are looked up, because scripts may replace them."""
@@ -62,24 +62,26 @@ class ModuleBuffers(Fields):
         found = (module_buffers(owner).get(name) for owner in owners)
         return [buffer for buffer in found if buffer is not None and buffer.numel()]
 
-    def _read_marks(self) -> dict[str, Any]:
+    def _by_name(self, fields: Iterable[str]) -> Tensors:
+        """Return the buffers of these fields. Each name ends with its field."""
         return {
-            field: [(id(buffer), version_of(buffer)) for buffer in self._buffers(field)]
-            for field in self._marks
+            f"{index} {field}": buffer
+            for field in fields
+            for index, buffer in enumerate(self._buffers(field))
         }
+
+    def _changed(self) -> set[str]:
+        """Return the constant fields that have other values now. This waits for the device."""
+        written = self._watch.written(self._by_name(self._constants)) if self._watch else ()
+        return {name.partition(" ")[2] for name in written}
 
     def sort(self, differing: Collection[str]) -> None:
-        """Sort the fields into the three kinds, after the ranks have compared them."""
-        self._differing = [field for field in self._places if field in differing]
-        self._marks = {
-            field: marks
-            for field, marks in self._read_marks().items()
-            if field not in differing and self._marks[field] in (None, marks)
-        }
-
-    def ignore_writes(self) -> None:
-        """Ignore the writes since `sort`, because they have been undone."""
-        self._marks = self._read_marks()
+        """Find the constant fields, after the ranks have compared them."""
+        if self._watch is None:
+            self._constants = self._bytes_of(self._places.keys() - set(differing))
+            self._watch = Watch(self._by_name(self._constants))
+        for field in self._changed().union(differing):
+            self._constants.pop(field, None)
 
     def large_fields(self) -> dict[str, bool]:
         """Return for each field that is too large for a record whether `state_dict()` has it."""
@@ -99,11 +101,17 @@ class ModuleBuffers(Fields):
 
     def read(self) -> dict[str, Any]:
         """Return the bytes of each small field that may differ between the ranks."""
-        found, is_written = {}, self._marks != self._read_marks()
-        for field in [*self._differing, *self._marks] if is_written else self._differing:
+        changed = self._changed()
+        fields = (f for f in self._places if f in changed or f not in self._constants)
+        return self._bytes_of(fields) | {f + _OLD: self._constants[f] for f in sorted(changed)}
+
+    def _bytes_of(self, fields: Iterable[str]) -> dict[str, bytes]:
+        """Return the bytes of those fields that are small."""
+        found = {}
+        for field in fields:
             buffers = self._buffers(field)
             if 0 < _size(buffers) <= MAX_SMALL_BYTES:
-                parts = [its.detach().reshape(-1).contiguous().view(torch.uint8) for its in buffers]
+                parts = [b.detach().reshape(-1).contiguous().view(torch.uint8) for b in buffers]
                 data = torch.cat([part.to(parts[0].device) for part in parts])
                 found[field] = data.cpu().numpy().tobytes()
         return found
@@ -116,6 +124,12 @@ class ModuleBuffers(Fields):
             flat = torch.frombuffer(bytearray(data), dtype=torch.uint8)
             for buffer, part in zip(buffers, flat.split([b.nbytes for b in buffers]), strict=True):
                 buffer.detach().copy_(part.clone().view(buffer.dtype).view(buffer.shape))
+
+
+def old_values_in(values: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the values that a rank has, if a record of another rank has these changes alone."""
+    buffers = (key for key in values if key.startswith(PREFIX) and key.endswith(_OLD))
+    return {key.removesuffix(_OLD): values[key] for key in buffers}
 
 
 def _size(buffers: list[Tensor]) -> int:

@@ -59,7 +59,7 @@ from resilient.state.objects.plain import (
 )
 from resilient.state.objects.values import Converter, dump, load
 from resilient.state.owners import object_of
-from resilient.state.small.buffers import PREFIX, ModuleBuffers
+from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 
@@ -461,15 +461,10 @@ class RankState:
         def put(key: str, tensor: Tensor) -> str:
             while key in tensors:
                 key += "'"  # {"a": {"b": x}, "a.b": y}
-            # A large tensor is copied again only if it seems to have changed. A new tensor object
-            # always does, so the result of `state_dict()` is copied at each commit.
-            tensors[key] = tensor.detach() if is_state_dict else tensor
+            tensors[key] = tensor
             return key
 
-        nodes = {}
-        for name, value in large.items():
-            is_state_dict = isinstance(self._objects.get(name), StateDict)
-            nodes[name] = pack(value, name, put)
+        nodes = {name: pack(value, name, put) for name, value in large.items()}
         return RankSnapshot(record, nodes, tensors)
 
     def _record(self, values: Values, is_complete: bool) -> RankRecord:
@@ -717,11 +712,11 @@ class RankState:
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
         _, own, reference = self._restored
-        if own is not None and own.is_complete:
-            # The record of a section may be lost, but all ranks must agree on the version.
-            return replace(own, num_sections=reference.num_sections)
         if own is not None:
-            return _caught_up(own, reference, self._differing)
+            # The record of a section may be lost, but all ranks must agree on the version.
+            record = replace(own, num_sections=reference.num_sections)
+            record = record if own.is_complete else _caught_up(own, reference, self._differing)
+            return replace(record, values=old_values_in(reference.values) | record.values)
         left_out = dict.fromkeys(self._differing, b"")
         start = reference.epoch_start
         if start is not None:
@@ -813,8 +808,6 @@ class RankState:
     def rewind_values(self, snapshot: StateSnapshot) -> None:
         """Set the objects to the committed step, which is that of the snapshot."""
         self._write(self._committed.values, snapshot)
-        for buffers in self._buffers().values():
-            buffers.ignore_writes()
 
     def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
         """Return the current state as the beginning of an epoch."""

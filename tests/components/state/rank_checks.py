@@ -381,8 +381,9 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     wanted = (0, 3, 0) if rank == 2 else (1.5, 0, 0)
     shares = [its / model.weight.nbytes for its in (sent, received, copied)]
     assert shares == pytest.approx(wanted, abs=0.07)
-    assert passes.num_read < 0.01 and passes.num_written < 0.01  # the step counter
-    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.03)  # and the metadata
+    # The watch reads with NumPy, so torch sees only its checksums, and the step counter.
+    assert passes.num_read < 0.3 and passes.num_written < 0.01
+    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.3)  # and the checksums
 
 
 def generators_come_late(rank: int, world_size: int, directory: Path) -> None:

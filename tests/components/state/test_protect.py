@@ -389,8 +389,8 @@ def test_what_is_held_when():
     run.train(2)
     with torch.no_grad():
         run.model.hidden.bias += 1
-    assert not protected.live.has_step(3), "written to without a step"
-    assert protected.state_copies() == ()
+    assert protected.state_copies() == (), "written to without a step"
+    assert not protected.live.has_step(3)
 
 
 def large(model=None):
@@ -414,7 +414,7 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
             run.protected.sections.begin()
             run.protected.sections.prepare()
             run.protected.sections.end()
-    assert passes.num_allocated == pytest.approx(2, abs=0.1), "only the two moments of AdamW"
+    assert passes.num_allocated == pytest.approx(2, abs=0.2), "the moments of AdamW, and checksums"
 
 
 WRITES = {
@@ -654,20 +654,17 @@ def test_parameters_that_only_the_optimizer_knows():
     assert torch.equal(new["optimizer"].param_groups[0]["params"][0], weight)
 
 
-def test_large_buffers_are_copied_only_when_written():
+def test_each_commit_copies_the_buffers_into_the_same_memory():
     protected = Protected()
-    run = Run(protected, BUILDS["SGD"]).train(1)
-    mask = protected.live.snapshot(1).buffers["model.mask"]
-    version = mask._version
+    run = Run(protected, BUILDS["SGD"]).train(5)
+    mask = protected.live.snapshot(5).buffers["model.mask"]
+    run.model.mask.data[-1, -2] = 7
+    assert mask[-1, -2] == 1
     run.train(1)
-    second = protected.live.snapshot(2).buffers
-    assert second["model.mask"] is mask and mask._version == version
+    second = protected.live.snapshot(6).buffers
+    assert second["model.mask"] is mask and mask[-1, -2] == 7
     assert second["model.norm.running_mean"] is not run.model.norm.running_mean
     assert torch.equal(second["model.norm.running_mean"], run.model.norm.running_mean)
-    run.model.mask[0, 0] = 7
-    assert mask[0, 0] == 1
-    run.train(1)
-    assert protected.live.snapshot(3).buffers["model.mask"][0, 0] == 7
 
 
 class Lazy(nn.Module):

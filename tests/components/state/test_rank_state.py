@@ -517,28 +517,32 @@ class Counting(nn.Module):
 
 
 def buffers_in_records(rank: int) -> list:
-    """Return the names of the buffers in the record of each step, and what a new process gets."""
+    """Return the names of the buffers in the record of each step, and what a new process gets from
+    its own record and the snapshot of rank 0."""
     model, names = Counting(), []
     state = attached({"model": model}, rank)
     for step in range(1, 6):
         model.own += rank + 1
-        model.common += 1
-        if step == 4:
-            model.late += rank + 5
+        model.common += step > 2
+        if step == 4 and rank == 0:
+            model.late.data += 5
         if step in (1, 2):
             state.compare(torch.distributed.group.WORLD)
         snapshot = committed(state, step)
         values = rank_state.record_of(state.by_step[step]).values
         names.append({key.split(".")[1].split()[0] for key in values})
-    new = Counting()
-    attached({"model": new}, rank).restore(snapshot, state.by_step[5])
+    of_rank_0 = [snapshot, model.state_dict()]
+    torch.distributed.broadcast_object_list(of_rank_0)
+    (new := Counting()).load_state_dict(of_rank_0[1])
+    attached({"model": new}, rank).restore(of_rank_0[0], state.by_step[5])
     return [names, [float(buffer[0]) for buffer in new.buffers()]]
 
 
 def test_a_record_has_the_buffers_that_may_differ_between_the_ranks(tmp_path):
     for rank, (names, values) in enumerate(run_ranks(tmp_path, 2, buffers_in_records)):
-        assert names == [{"own"}] * 3 + [{"own", "late"}] * 2
-        assert values == [5 * (rank + 1), 0, rank + 5]
+        last = {"own", "common"} if rank else {"own", "common", "late"}
+        assert names == [{"own"}, {"own"}, {"own", "common"}, last, last]
+        assert values == [5 * (rank + 1), 3, 0 if rank else 5]
 
 
 def large_and_differing(rank: int) -> list[str]:

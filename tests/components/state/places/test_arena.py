@@ -155,11 +155,12 @@ def test_neither_marks_nor_the_seals_of_a_replica_read_the_memory(node):
             for use, written in (torch.Tensor.max, NOTHING), (torch.Tensor.neg_, PARAMETERS):
                 committed.mark()
                 use(state["large"].data)
-                assert committed.take_marks() == written and arena.moved_bytes == LARGE_BYTES
+                assert committed.extent_of(committed.take_marks()) == written
+                assert arena.moved_bytes == LARGE_BYTES
         array = state["large"].numpy()
         committed.mark()
         array[5] = 1  # no mark can show this write
-        assert committed.take_marks() == PARAMETERS
+        assert committed.take_marks() == {"large"}
 
     in_killed_process(node, watch)
     assert node.abandoned() and not node.orphans()

@@ -23,6 +23,7 @@ from resilient.state.encoding import encode
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.watch import Watch
 from resilient_run.helpers import peer_checkpoint
 from tests.components.state.writing import part_of
 from tests.support.waiting import wait_until
@@ -35,7 +36,8 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
-    return checkpoints.begin(StateCopy(step), part_of(step, state or state_of(step)), request)
+    part = part_of(step, state or state_of(step))
+    return checkpoints.begin(StateCopy(step), part, request, watch=Watch(part.tensors))
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
@@ -206,25 +208,35 @@ def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
         assert not agree(ranks, 4) and agree(ranks, 8) == has_room
 
 
-def test_a_state_that_the_script_changes_too_early_is_no_checkpoint(monkeypatch, capsys):
-    has_changed, copy = threading.Event(), memory_checkpoint._Copy._run
-    monkeypatch.setattr(
-        memory_checkpoint._Copy, "_run", lambda *its: has_changed.wait() and copy(*its)
-    )
-    memory = NodeMemory.create()
-    checkpoints = ready(memory)
-    state = state_of(3)
-    begin(checkpoints, 3, state, DiskRequest("nowhere"))
-    state["b"].zero_()  # before the fence
+@pytest.mark.parametrize("puts_back", [False, True])
+def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_back):
+    """The script writes before the thread copies, and may undo this after the copy."""
+    has_changed, has_copied = threading.Event(), threading.Event()
+    copy = memory_checkpoint._Copy._copy_on_cpu
+
+    def copy_late(self) -> None:
+        has_changed.wait()
+        copy(self)
+        has_copied.set()
+
+    monkeypatch.setattr(memory_checkpoint._Copy, "_copy_on_cpu", copy_late)
+    checkpoints, other = ranks_at([(0, 0), (1, 0)])
+    assert not agree([checkpoints, other], 4) and agree([checkpoints, other], 8)
+    state = state_of(8)
+    begin(checkpoints, 8, state, DiskRequest("nowhere"))
+    state["a"].numpy()[77] = 0
     has_changed.set()
+    has_copied.wait()
+    state["a"].numpy()[77] = 8 * puts_back
     checkpoints.wait_for_copies()
-    assert not checkpoints.is_writing_to_disk()
-    assert "changed parameters between two steps" in capsys.readouterr().out
-    assert memory.checkpoints() == []
-    state = state_of(4)
-    begin(checkpoints, 4, state)
-    state["b"].zero_()  # from now on, `begin` waits for the copy
-    assert copied(checkpoints, 4)["b"].tolist() == [4, 4]
+    assert checkpoints.is_writing_to_disk() == puts_back
+    assert ("changed a between two steps" in capsys.readouterr().out) != puts_back
+    assert checkpoints.steps() == [8] * puts_back
+    assert not puts_back or (copied(checkpoints, 8)["a"] == 8).all()
+    agree([checkpoints, other], 9)
+    state = state_of(9)
+    begin(other, 9, state)
+    assert other._copies[other._role.own]._may_change, "each rank now waits for its copies"
 
 
 # ---------------------------------------------------------------- shards on several nodes

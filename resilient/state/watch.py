@@ -1,0 +1,138 @@
+"""The watch for writes: it finds out whether tensors still have the values of an earlier moment.
+
+**Only the bytes show every write.** A version counter misses a write through `.data`, and a fused
+kernel. A copy-on-write mark misses everybody who has taken the address before: a view of NumPy or
+DLPack, a C++ extension, a CUDA graph or another process. So the watch reads each tensor once, on
+its device, and keeps a checksum there. It waits for the device only when somebody asks.
+
+The checksum reads the 64-bit words of a tensor as a matrix with `WIDTH` columns. It consists of the
+sum of each column, and of the bytes after the last whole row. So it shows each change of one
+element, and each change within 8 kB. Several changes escape it only if they cancel each other
+exactly in every column, as two words do that are exchanged at a multiple of `WIDTH`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from resilient.state.fingerprint import column_sums
+from resilient.state.snapshot import ToHost, local_of
+
+WIDTH = 1021
+"""The number of columns. It is a prime, because the rows of a weight are often powers of two."""
+
+_ROW_BYTES = 8 * WIDTH
+
+
+class _Place(NamedTuple):
+    """The form of a watched tensor, and the place of its checksum.
+
+    Attributes:
+        order: its dimensions in the order in which they were read, or () for the usual one.
+    """
+
+    dtype: torch.dtype
+    shape: torch.Size
+    order: tuple[int, ...]
+    device: torch.device
+    start: int
+    end: int
+
+
+class Watch:
+    """The checksums of some tensors at one moment. It keeps no tensor alive.
+
+    A device reads its tensors in the order of its current stream. The checksums take at most 16 kB
+    of its memory for each tensor.
+
+    Args:
+        tensors: by name. Of a DTensor, the part on this rank is watched.
+        like: read the dimensions of each tensor in the same order as this watch has done.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], like: Watch | None = None) -> None:
+        self._places: dict[str, _Place] = {}
+        pieces: dict[torch.device, list[Tensor]] = {}
+        ends: dict[torch.device, int] = {}
+        for name, tensor in tensors.items():
+            local = local_of(tensor)
+            order = _order_of(local) if like is None else like._places[name].order
+            device, checksum = local.device, _checksum_of(local, order)
+            pieces.setdefault(device, []).extend(checksum)
+            start = ends.get(device, 0)
+            end = ends[device] = start + sum(map(Tensor.numel, checksum))
+            self._places[name] = _Place(local.dtype, local.shape, order, device, start, end)
+        self._sums = {device: torch.cat(some) for device, some in pieces.items()}
+        self._to_host = ToHost()
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._places
+
+    def written(self, tensors: Mapping[str, Tensor]) -> set[str]:
+        """Return the names of those tensors that do not have the bits of their watched namesakes.
+
+        They may be copies, with other strides and on another device. This reads each of them once,
+        and waits for the devices.
+        """
+        if not tensors:
+            return set()
+        alike = {name: tensor for name, tensor in tensors.items() if self._has_form(name, tensor)}
+        now, before = Watch(alike, self).checksums(), self.checksums(alike)
+        return {name for name in tensors if name not in alike or now[name] != before[name]}
+
+    def _has_form(self, name: str, tensor: Tensor) -> bool:
+        place, local = self._places.get(name), local_of(tensor)
+        return place is not None and (place.dtype, place.shape) == (local.dtype, local.shape)
+
+    def fetch(self) -> None:
+        """Begin to copy the checksums to the host, so that another thread can call `written`.
+
+        That thread then need not wait for the later work of the device.
+        """
+        pairs = {
+            device: (torch.empty_like(sums, device="cpu", pin_memory=True), sums)
+            for device, sums in self._sums.items()
+            if not sums.is_cpu
+        }
+        self._to_host.start(list(pairs.values()))
+        self._sums |= {device: copy for device, (copy, _) in pairs.items()}
+
+    def checksums(self, names: Iterable[str] | None = None) -> dict[str, bytes]:
+        """Return the checksums of these tensors, or of all. This waits for their devices."""
+        places = self._places if names is None else {name: self._places[name] for name in names}
+        devices = {place.device for place in places.values()}
+        if any(device.type != "cpu" for device in devices):
+            self.fetch()
+            self._to_host.wait()
+        data = {device: self._sums[device].numpy().tobytes() for device in devices}
+        return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
+
+
+def _order_of(tensor: Tensor) -> tuple[int, ...]:
+    """Return the order of the dimensions in memory, in which a dense tensor needs no copy."""
+    if tensor.is_contiguous():
+        return ()
+    return tuple(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
+
+
+def _checksum_of(tensor: Tensor, order: tuple[int, ...]) -> tuple[Tensor, ...]:
+    """Return the pieces of a checksum, as tensors of bytes on the device of this tensor."""
+    if not tensor.numel() or not tensor.untyped_storage().nbytes():  # a script may free the memory
+        return (tensor.new_empty(0, dtype=torch.uint8),)
+    dense = (tensor.permute(order) if order else tensor).contiguous()
+    if dense.is_conj() or dense.is_neg():
+        dense = dense.resolve_conj().resolve_neg()
+    data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
+    num_rows, num_left = divmod(data.numel(), _ROW_BYTES)
+    if num_rows < 2:
+        return (data,)
+    rows, rest = data.split_with_sizes((num_rows * _ROW_BYTES, num_left))
+    if rows.storage_offset() % 8:  # torch cannot read words there
+        rows = rows.clone()
+    # A view of the rest would keep a temporary copy of the whole tensor alive.
+    rest = rest if tensor.is_contiguous() else rest.clone()
+    return column_sums(rows.view(torch.int64), WIDTH).view(torch.uint8), rest
