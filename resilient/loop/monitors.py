@@ -109,6 +109,7 @@ class Monitors:
         stop during an evaluation would lose all steps since the newest checkpoint.
         """
         protected, step = self._protected, self._context.step
+        self._compare_digests()
         protected.memory.checkpoint_if_ready()
         has_copy = protected.memory.is_on or protected.live.keeps_copy
         if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
@@ -155,9 +156,22 @@ class Monitors:
             self._steps.check()
 
     def _compare_small_state(self) -> None:
-        step = self._context.step
-        if step > self._compared_step and is_comparison_due(step):
-            self._compared_step = step
+        """Compare the ranks if it is time, or if a checkpoint would take them for replicas."""
+        step, checkpoints = self._context.step, self._context.checkpoints
+        is_saved = bool(checkpoints and checkpoints.every and step % checkpoints.every == 0)
+        is_saved |= self._protected.memory.is_due(step)
+        if is_comparison_due(step):
+            self._compare_ranks()
+        elif is_saved or step <= self._protected.replicas.suspect_step:
+            self._compare_digests()
+
+    def _compare_digests(self) -> None:
+        if self._context.step > self._compared_step and self._protected.replicas.digests_differ():
+            self._compare_ranks()
+
+    def _compare_ranks(self) -> None:
+        if self._context.step > self._compared_step:
+            self._compared_step = self._context.step
             self._steps.compare_ranks()
 
     def _verify_if_due(self) -> None:

@@ -58,8 +58,8 @@ class Watch:
         self._places: dict[str, _Place] = {}
         pieces: dict[torch.device, list[Tensor]] = {}
         ends: dict[torch.device, int] = {}
-        for name, tensor in tensors.items():
-            local = local_of(tensor)
+        for name in sorted(tensors):
+            local = local_of(tensors[name])
             order = _order_of(local) if like is None else like._places[name].order
             device, checksum = local.device, _checksum_of(local, order)
             pieces.setdefault(device, []).extend(checksum)
@@ -110,6 +110,11 @@ class Watch:
             self._to_host.wait()
         data = {device: self._sums[device].numpy().tobytes() for device in devices}
         return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
+
+    def digest(self) -> bytes:
+        """Return at most 16 kB for each device, which replicas have in common. This waits."""
+        pieces = (torch.cat(_checksum_of(sums, ())) for sums in self._sums.values())
+        return b"".join(piece.cpu().numpy().tobytes() for piece in pieces)
 
 
 def _order_of(tensor: Tensor) -> tuple[int, ...]:

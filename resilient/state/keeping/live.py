@@ -21,7 +21,8 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
-from resilient.state.fingerprint import checksum
+from resilient.state.encoding import encode
+from resilient.state.fingerprint import checksum, digest_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
@@ -33,8 +34,10 @@ from resilient.state.small.rank_state import (
     RankState,
     is_comparison_due,
     num_sections_in,
+    with_digest,
 )
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.state.watch import Watch
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
 
@@ -250,7 +253,32 @@ class LiveState:
             with suppress(ConfigError) if is_last else nullcontext():
                 self._look_again()
         self.num_commits += 1
-        return self._record(step, self.rank_state.commit(step)).snapshot
+        # The record is written twice. Without the first one, a rank that dies while it reads its
+        # tensors would lose the end of its step.
+        state = self._record(step, of_rank := self.rank_state.commit(step))
+        if self.add_digest(state, of_rank):
+            self.rank_state.accept(step, state.snapshot.metadata.record)
+        return state.snapshot
+
+    @property
+    def takes_digests(self) -> bool:
+        """Whether the job has replicas, and nothing else looks after their differences."""
+        has_replicas = self.placement.num_shards < self._context.world_size
+        return has_replicas and not (self.keeps_copy or self._context.verify_every)
+
+    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> bool:
+        """Put a digest of the state that replicas share into its record; see replicas.py.
+
+        This waits for the device. Return False if this rank needs no digest.
+        """
+        if not self.takes_digests:
+            return False
+        snapshot, metadata = state.snapshot, state.snapshot.metadata
+        large = self.rank_state.large_buffers() | of_rank.tensors
+        value = digest_of(state.watch.digest() + Watch(large).digest() + encode(metadata.fields))
+        record = with_digest(metadata.record, snapshot.step, value)
+        snapshot.metadata = structs.replace(metadata, record=record)
+        return True
 
     def follow_modules(self) -> None:
         """Find the parts of the modules that the script has replaced since the last commit."""

@@ -39,6 +39,11 @@ class MemorySaver:
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.is_on
 
+    def is_due(self, step: int) -> bool:
+        """Return whether `checkpoint` may copy this step. The answer is the same on all ranks."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_due(step)
+
     def stop(self) -> None:
         """Stop making copies, because the tensors are about to be overwritten."""
         if self._context.memory_checkpoints is not None:

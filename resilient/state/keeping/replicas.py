@@ -1,17 +1,26 @@
 """Finds out whether the ranks have the same state, so that each of them can replace another one.
 
 If they do not, the state of each rank becomes a shard; see rank_shards.py.
+
+The ranks compare their tensors only from time to time, and a script may let them differ in any
+step. So each commit puts a *digest* of these tensors into the record of its rank, which outlives
+the process. The ranks compare their digests before they make a checkpoint, and after each restore.
+If a restore finds different ones, the state of some rank is lost. The job then returns to its
+memory checkpoint, and compares the digests in each step that it repeats.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
 import msgspec
 
-from resilient.errors import ConfigError
+from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.encoding import encode
+from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of, with_checksums
-from resilient.state.gather import gather_words
+from resilient.state.gather import gather, gather_words
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
@@ -23,7 +32,22 @@ from resilient.state.moving.sharding import divide
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
+from resilient.state.small.rank_state import StateDigest
 from resilient.state.snapshot import StateSnapshot
+
+
+class _Report(NamedTuple):
+    """What a rank tells the others after a restore.
+
+    Attributes:
+        is_live: its state has not come from a checkpoint.
+        digests: see `RankState.restored_digests`.
+    """
+
+    suspect_step: int
+    is_live: bool
+    shard: int
+    digests: list[tuple[StateDigest, ...]]
 
 
 class Replicas:
@@ -32,6 +56,7 @@ class Replicas:
     Attributes:
         must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
             compare them before its commit.
+        suspect_step: the ranks have begun to differ in some step up to this one.
     """
 
     def __init__(
@@ -42,6 +67,7 @@ class Replicas:
         self._memory = memory
         self._disk = disk
         self.must_compare = False
+        self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
         self._has_named_large = False
 
@@ -57,6 +83,48 @@ class Replicas:
         )
         if self.must_compare or self._live.placement.was_resized:
             self._unused = rank_shards.UnusedStates(registry)
+
+    def check_restored(self, restoration: Restoration) -> None:
+        """Find out whether the ranks that this restore takes for replicas were equal. Collective.
+
+        Raises:
+            CheckpointMissing: they were not, and the next generation begins at a checkpoint.
+        """
+        context, live, point = self._context, self._live, self._context.resume_point
+        if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
+            return
+        is_restored = point.step > 0 and point.kind is not ResumeKind.INITIAL
+        own = live.rank_state.restored_digests() if is_restored else []
+        is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
+        data = encode(_Report(self.suspect_step, is_live, live.placement.shard, own))
+        reports = [decode(other, _Report) for other in set(gather(data, group))]
+        self.suspect_step = max(report.suspect_step for report in reports)
+        by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
+        for report in reports:
+            by_shard.setdefault(report.shard, []).extend(report.digests)
+        if not any(map(_differ, by_shard.values())):
+            return
+        text = f"the replicas have begun to differ shortly before step {point.step}"
+        can_return = self._memory.is_on and not live.placement.sharding_id
+        can_return &= all(report.is_live for report in reports)
+        if can_return and self.suspect_step < point.step:
+            self.suspect_step, live.committed.is_dirty = point.step, True
+            raise CheckpointMissing(f"{text}, so the job returns to a checkpoint", step=point.step)
+        self.suspect_step = max(self.suspect_step, point.step + 1)
+        if context.rank == 0:
+            context.note(
+                f"{text}. A rank that was replaced now has the parameters, the optimizer state and "
+                "the large values of another one, so the job may end with other bits"
+            )
+
+    def digests_differ(self) -> bool:
+        """Return whether the committed step differs between ranks that could become shards.
+        Collective, if they could."""
+        live = self._live
+        if live.placement.sharding_id or not live.takes_digests:
+            return False
+        own = [live.rank_state.digests[-1].value if live.rank_state.digests else 0]
+        return len({value for (value,) in self._context.all_gather(own)} - {0}) > 1
 
     def drop_unused(self) -> None:
         """Free the optimizer state that only other ranks need; see `UnusedStates`."""
@@ -175,6 +243,16 @@ class Replicas:
         if context.rank == 0:
             context.note(line)
         self._memory.checkpoint()
+
+
+def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
+    """Return whether the newest digest of a record differs from that of its version in another.
+
+    A rank that is behind has only the digest of the version before.
+    """
+    found = [{digest[:2]: digest.value for digest in record} for record in records if record]
+    newest = {max(digests) for digests in found}
+    return any(len({d[version] for d in found if version in d}) > 1 for version in newest)
 
 
 def _unshardable(name: str) -> ConfigError:

@@ -72,6 +72,7 @@ class SectionCommit:
         if not committed.is_dirty or has_result:
             self._replay.begin_batches()  # an epoch may have no batches
             state = live.read(committed.step, of_rank, is_apart=True)
+            live.add_digest(state, of_rank)
             state = self._result.in_place_of(state.snapshot) if has_result else state
             record = state.snapshot.metadata.record
         self._section = _Section(committed.step, record, state)

@@ -25,7 +25,7 @@ from torch import Tensor
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, dtype_name, encode
-from resilient.state.fingerprint import checksum, checksums_of, digest_of, sample_of, with_checksums
+from resilient.state.fingerprint import checksum, checksums_of, digest_of, with_checksums
 from resilient.state.gather import gather, gather_words
 from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
@@ -68,7 +68,7 @@ class UnusedStates:
 
     def __init__(self, registry: ProtectedObjects) -> None:
         self._candidates = [
-            (entry.keeper.state, param, checksum(sample_of(param)), with_checksums(state))
+            (entry.keeper.state, param, checksum(param), with_checksums(state))
             for entry in registry.optimizers
             for param in entry.params
             if (state := entry.keeper.state.get(param)) is not None
@@ -78,7 +78,7 @@ class UnusedStates:
         """Drop the optimizer state that has not changed with its parameter."""
         candidates, self._candidates = self._candidates, []
         for states, param, of_param, of_state in candidates:
-            if checksum(sample_of(param)) == of_param:
+            if checksum(param) == of_param:
                 self._candidates.append((states, param, of_param, of_state))
             elif with_checksums(states.get(param)) == of_state:
                 del states[param]
@@ -97,21 +97,20 @@ def find_difference(
 
     Args:
         unused: drops its state if there is a difference.
-        is_first: the ranks have not made a step together since the last comparison of all values.
-            Otherwise, samples are compared.
+        is_first: the ranks have not made a step together since the last comparison.
         is_start: the job has made no step yet.
         has_ddp: the script has a DDP module. So it has left parameters out on purpose.
 
     Raises:
         ConfigError: the script has forgotten DDP.
     """
-    summary = _summarize_live(registry, is_sample=not is_first)
+    summary = _summarize_live(registry)
     digests = gather_words([digest_of(msgspec.msgpack.encode(sorted(summary.items())))], group)
     if all(its == digests[0] for its in digests):
         return ""
     if unused is not None:
         unused.drop()
-    survey = _survey({group.rank(): _summarize_live(registry, is_sample=not is_first)}, group)
+    survey = _survey({group.rank(): _summarize_live(registry)}, group)
     conflicts = _conflicts(survey)
     trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
     for name, param in registry.parameters.items() if is_first and not has_ddp else ():
@@ -227,19 +226,19 @@ def _gather_rare(
     return old, saved
 
 
-def _summarize_live(registry: ProtectedObjects, *, is_sample: bool) -> dict[str, _TensorSummary]:
+def _summarize_live(registry: ProtectedObjects) -> dict[str, _TensorSummary]:
     """Describe the parameters and the optimizer state as they are now."""
     tensors = registry.parameters | registry.read_tensors().states
     others = registry.read_objects()[1] if registry.own_formats else {}
     extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
-    return _summarize(registry, tensors, others, is_sample=is_sample) | extra
+    return _summarize(registry, tensors, others) | extra
 
 
 def _summarize(
-    registry: ProtectedObjects, tensors: Tensors, others: Tensors, *, is_sample: bool = False
+    registry: ProtectedObjects, tensors: Tensors, others: Tensors
 ) -> dict[str, _TensorSummary]:
     """Describe the tensors, and the optimizers with their own format, which are in `others`."""
-    sums = checksums_of({k: sample_of(t) for k, t in tensors.items()} if is_sample else tensors)
+    sums = checksums_of(tensors)
     found = {
         k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,)) for k, t in tensors.items()
     }

@@ -91,6 +91,10 @@ class ModuleBuffers(Fields):
             if _size(self._buffers(field)) > MAX_SMALL_BYTES
         }
 
+    def large(self) -> Tensors:
+        """Return the buffers of the `large_fields` that `state_dict()` has."""
+        return self._by_name(field for field, is_kept in self.large_fields().items() if is_kept)
+
     def checksums(self) -> dict[str, int]:
         """Return a checksum of each field, also of those that `read` leaves out."""
         found = {}

@@ -96,6 +96,14 @@ class EpochStart(msgspec.Struct, frozen=True, array_like=True):
     rates: Values = {}
 
 
+class StateDigest(NamedTuple):
+    """A number for the large tensors of a rank, after a step and some sections."""
+
+    step: int
+    num_sections: int
+    value: int
+
+
 class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     """The small state of one rank, after or within a step.
 
@@ -110,6 +118,8 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         rank: the place on this mesh for which the record was made.
         generation: the generation that has made or restored the record.
         of_loaders: the random state of each protected loader, such as that of its data workers.
+        digests: of the state that replicas have in common, in the last two versions; see
+            keeping/replicas.py.
     """
 
     generators: Generators = Generators()
@@ -123,6 +133,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     rank: int = 0
     generation: int = -1
     of_loaders: Values = {}
+    digests: tuple[StateDigest, ...] = ()
 
     @property
     def version(self) -> tuple[int, int, bool]:
@@ -201,6 +212,13 @@ def with_values_of(record: bytes, earlier: bytes) -> bytes:
     """Return a record with the generators and the values of an earlier one."""
     new, old = record_of(record), record_of(earlier)
     return _encoder.encode(replace(new, generators=old.generators, values=old.values))
+
+
+def with_digest(record: bytes, step: int, value: int) -> bytes:
+    """Return a complete record with the digest of its own version."""
+    old = record_of(record)
+    digests = (*old.digests[-1:], StateDigest(step, old.num_sections, value))
+    return _encoder.encode(replace(old, digests=digests))
 
 
 def without_generators(record: bytes) -> bytes:
@@ -444,6 +462,23 @@ class RankState:
         """The number of sections that have ended after the committed step."""
         return self._committed.num_sections
 
+    @property
+    def digests(self) -> tuple[StateDigest, ...]:
+        """The digests in the record of the committed step."""
+        return self._committed.digests
+
+    def restored_digests(self) -> list[tuple[StateDigest, ...]]:
+        """Return the digests in the two records of `restore`, unless they are of another mesh."""
+        records = self._restored.own, self._restored.reference
+        return [
+            found.digests if found and found.layout == self._layout else () for found in records
+        ]
+
+    def large_buffers(self) -> Tensors:
+        """Return the persistent buffers that are too large for a record."""
+        modules = self._buffers().items()
+        return {f"{name} {k}": v for name, module in modules for k, v in module.large().items()}
+
     def read_restored(self) -> RankSnapshot:
         """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
 
@@ -474,6 +509,7 @@ class RankState:
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
+            self._committed.digests,
         )  # fmt: skip
 
     def _read_generators(self) -> Generators:
@@ -573,7 +609,7 @@ class RankState:
     def begin(self, step: int = 0) -> None:
         """Take the current values as those of the first step."""
         self._differing, self.epoch_start, self._within_step = frozenset(), None, []
-        self.of_loaders = {}
+        self.of_loaders, self._committed = {}, replace(self._committed, digests=())
         self._committed = self._record(self._first, True)
         self._store(step, self._committed)
         self._forget_other_steps(step)
@@ -741,6 +777,7 @@ class RankState:
             differing=self._differing,
             rank=self._rank,
             generation=self._generation,
+            digests=record.digests if record.layout == self._layout else (),
         )
 
     def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
