@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
+from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -27,6 +28,7 @@ from resilient.state.objects.plain import Fields, State
 from resilient.state.objects.protectable import Replicated
 from resilient.state.objects.shard import OptimizerView
 from resilient.stderr import say
+from resilient.torch_private.ddp import comm_hook_states
 from resilient.torch_private.tensors import scale_of
 
 if TYPE_CHECKING:
@@ -75,6 +77,7 @@ class ScriptChecks:
         if self._steps.step == 1 and not self._has_checked_first_step:
             self._has_checked_first_step = True
             self._check_forgotten()
+            self._name_hook_states()
         if self._steps.step == 2 and self._is_first_rank:
             self._check_read_ahead()
         if self._carried is not None:
@@ -83,6 +86,17 @@ class ScriptChecks:
                 self._carried = None
             for line in lines or ():
                 say(line)
+
+    def _name_hook_states(self) -> None:
+        """Say so if a communication hook of DDP has a state that is not protected."""
+        protected = set(map(id, self._objects.values()))
+        states = comm_hook_states() if self._is_first_rank else []
+        for state in states:
+            if id(state) not in protected and not isinstance(state, ProcessGroup | None):
+                say(
+                    f"a fault would reset the {type(state).__name__} of a communication hook. If "
+                    "it changes in the training, pass it to job.protect(), too"
+                )
 
     def _check_read_ahead(self) -> None:
         """Say so if only the first step has taken a batch without training on it.

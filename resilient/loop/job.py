@@ -351,7 +351,8 @@ class Job:
         numbers do not change those of the training.
 
         If a fault or a stop interrupts the section, it does not run again. To repeat it, use
-        `every`. But before and after the batches of an epoch, it runs again with that code.
+        `every`. But before the optimizer step of a batch, and before and after the batches of an
+        epoch, it runs again with that code.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.

@@ -98,6 +98,7 @@ class Sections:
         self.is_in_once = self.are_repeated = False
         self._context, self._generation_context = context, generation_context
         self._votes = votes
+        self._has_begun_one = False  # a section or a task, in this generation
 
     def name_interrupted(self) -> None:
         """Say if a fault has interrupted a section that does not run again. Collective."""
@@ -117,15 +118,27 @@ class Sections:
         if generation_context.rank == 0 and [1] in interrupted:
             say(interruption_text(point.step, "a fault"))
 
+    def name_repeated(self, name: str) -> None:
+        """Say if a section comes before the first step of a call, and the restored step has one.
+
+        Without a loader, the job cannot tell a section at the top of a loop from one at its end.
+        """
+        point, is_first = self._generation_context.resume_point, not self._has_begun_one
+        has_section = self._context.protected.rank_state.num_sections > 0
+        if has_section and is_first and self._generation_context.rank == 0:
+            say(
+                f"the section {name!r} may have run after step {point.step} before. Its changes to "
+                "protected objects then count twice: put it after optimizer.step()"
+            )
+
     def _ended_in_section(self, page: Page) -> bool:
         """Return whether the process died in a section that does not run again."""
         seen, point = page.read(), self._generation_context.resume_point
-        runs_again = {AFTER_BATCHES, *(task.name for task in self.recurring.tasks)}
         record = page.kept(point.step)
         return (
             seen.activity is Activity.SECTION
             and seen.step == point.step
-            and seen.section not in runs_again
+            and seen.is_once
             and page.kept(seen.step + 1) is None  # else the section was a part of a held step
             # Otherwise it may have died in the vote, and the other ranks have ended the section.
             and not (record and 0 < record_of(record).num_sections == point.num_sections)
@@ -140,6 +153,7 @@ class Sections:
         self, name: str, timeout_s: float | None = None, *, may_write: bool = True
     ) -> Section:
         """Begin a section; see `Section`."""
+        self._has_begun_one = True
         return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 
     @contextmanager
@@ -197,7 +211,7 @@ class Section(AbstractContextManager["Section"]):
     Args:
         name: shown in the report, and in messages about hanging ranks.
         timeout_s: seconds without progress after which a rank counts as hanging. None: the default.
-        may_write: the section may change parameters, so their checksums are taken first.
+        may_write: the section may change parameters, so the copies of them must end first.
     """
 
     def __init__(

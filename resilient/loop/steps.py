@@ -676,8 +676,12 @@ class Steps:
         self.end_step()
         if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
             self.check_finite()  # the section may save the model
-        # The code before and after the batches runs again after a fault, with its sections.
-        with self.sections.once(name, timeout_s, is_repeated=self.phase is not StepPhase.STEPPING):
+        # The code of a step that is not made runs again after a fault, with its sections. So does
+        # the code before and after the batches.
+        is_repeated = self.phase is not StepPhase.STEPPING or bool(self.pending)
+        if not (is_repeated or self.has_loaders or self.has_committed):
+            self.sections.name_repeated(name)
+        with self.sections.once(name, timeout_s, is_repeated=is_repeated):
             yield
 
     def compare_ranks(self) -> None:

@@ -131,6 +131,11 @@ def end_generation() -> None:
         )
 
 
+def comm_hook_states() -> list[Any]:
+    """Return the states that the script has given to `register_comm_hook` in this generation."""
+    return [state for module in _with_reducer for _, state in getattr(module, "_comm_hooks", ())]
+
+
 def exchange_nothing() -> None:
     """Let the reducers keep their own gradients, because a fake process group returns no result."""
 

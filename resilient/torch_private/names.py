@@ -113,6 +113,10 @@ FLIGHT_RECORDER = Feature(
     "the flight recorder cannot show in which collective a rank waits",
     {"torch:_C._distributed_c10d": "_WorkerServer"},
 )
+HOOK_STATES = Feature(
+    "no line names the state of a communication hook that is not protected",
+    {"torch/nn/parallel/distributed": "_comm_hooks"},
+)
 KEPT_BACK_ENDS = Feature(
     "an unmodified script may hang in gloo at its end, as with torchrun",
     {"torch.distributed:ProcessGroup": "_register_backend"},
@@ -159,6 +163,7 @@ def check_torch() -> None:
         ARENA,
         FILLS,
         FLIGHT_RECORDER,
+        HOOK_STATES,
         KEPT_BACK_ENDS,
         QUIET_SCHEDULERS,
         WAITS_IN_BACKWARD,

@@ -6,6 +6,7 @@ votes. So if any rank has ended a section, all ranks have prepared it, and can f
 
 from __future__ import annotations
 
+from functools import partial
 from typing import NamedTuple
 
 from resilient.protocol.model import Version
@@ -17,6 +18,7 @@ from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.sealing import Sealing
 from resilient.state.small.rank_state import record_of
+from resilient.state.watch import Watch
 
 
 class _Section(NamedTuple):
@@ -94,9 +96,9 @@ class SectionCommit:
             return
         live.rank_state.accept(section.step, section.record)
         if section.state is not None:
-            live.committed = section.state
+            before, live.committed = live.committed, section.state
             self._sealing.seal()
-            self._memory.copy_section(section.step)
+            self._memory.copy_section(section.step, partial(_differ, before, section.state))
 
     def prepared(self) -> CommittedState | None:
         """Return the state after the section in whose vote this rank was interrupted. None: there
@@ -116,3 +118,16 @@ class SectionCommit:
             if self._live.has_step(version.step):
                 self._live.committed = self._section.state
         self._section = None
+
+
+def _differ(before: CommittedState | None, after: CommittedState) -> bool:
+    """Return whether a section has changed the tensor state, a buffer or a value of the script."""
+    if before is None:
+        return False
+    old, new = before.snapshot, after.snapshot
+    return (
+        before.watch.checksums() != after.watch.checksums()
+        or bool(Watch(old.buffers | old.others).written(new.buffers | new.others))
+        or record_of(old.metadata.record).values != record_of(new.metadata.record).values
+        or old.metadata.optimizers != new.metadata.optimizers
+    )
