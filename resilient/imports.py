@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import itertools
 import os
 import re
 import sys
@@ -16,6 +17,7 @@ import sysconfig
 import traceback
 import types
 from collections.abc import Callable, Iterable
+from typing import Any
 
 MAX_CHARS = 100_000
 """The length of all names in one message. The first imports matter most: they import the others."""
@@ -45,7 +47,8 @@ _LIBRARIES = (
 script_packages = {"__main__"}
 """The packages of the main module and of the train function."""
 
-_known: frozenset[str] = frozenset()
+_last_reported = ""
+"""The newest module that `report` need not name."""
 _environment: dict[str, str] = {}
 
 
@@ -116,10 +119,47 @@ def is_resilient_imported() -> bool:
     )
 
 
+def _newest_module() -> str:
+    return next(reversed(sys.modules))
+
+
+def _imported_after(name: str) -> list[str]:
+    """Return the names that follow this one in `sys.modules`, or all names if it is not there.
+
+    This touches no older module. A reference to an object changes its count, so a forked worker
+    would copy thousands of pages for a look at all modules.
+    """
+    return list(itertools.takewhile(name.__ne__, reversed(sys.modules)))[::-1]
+
+
+class ModulesWith:
+    """Finds the modules that have one of some global names, and looks at each module only once."""
+
+    def __init__(self, *names: str) -> None:
+        self._names = names
+        self._found = {"__main__"}  # each worker puts a new module in this place
+        self._last_searched, self._num_searched = "", 0
+
+    def find(self) -> list[Any]:
+        new = _imported_after(self._last_searched)
+        if self._num_searched + len(new) != len(sys.modules):  # an older module is gone
+            new, self._num_searched = list(sys.modules), 0
+        for module in new:
+            variables = getattr(sys.modules.get(module), "__dict__", {})
+            if any(name in variables for name in self._names):
+                self._found.add(module)
+            self._last_searched, self._num_searched = module, self._num_searched + 1
+        return [*filter(None, map(sys.modules.get, sorted(self._found)))]
+
+
+with_group_functions = ModulesWith("init_process_group", "destroy_process_group")
+"""The zygote searches its modules for these names, so that a worker searches only its own."""
+
+
 def begin_script() -> None:
     """Remember the modules and the environment that this process had before the script."""
-    global _known, _environment
-    _known, _environment = frozenset(sys.modules), dict(os.environ)
+    global _last_reported, _environment
+    _last_reported, _environment = _newest_module(), dict(os.environ)
 
 
 def report() -> tuple[tuple[str, ...], dict[str, str]]:
@@ -128,15 +168,15 @@ def report() -> tuple[tuple[str, ...], dict[str, str]]:
 
     Modules of the script are left out, since they may do more than define something.
     """
-    global _known
+    global _last_reported
     names, num_chars = [], 0
-    for name in list(sys.modules):
-        if name not in _known and is_library_module(name):
+    for name in _imported_after(_last_reported):
+        if is_library_module(name):
             num_chars += len(name) + 2
             if num_chars > MAX_CHARS:
                 break
             names.append(name)
-    _known = frozenset(sys.modules)
+    _last_reported = _newest_module()
     return tuple(names), variables_of_script()
 
 

@@ -28,6 +28,7 @@ import torch.distributed as dist
 from resilient.devices import nccl, timeouts
 from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
+from resilient.imports import with_group_functions
 from resilient.patches import around, patch
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
@@ -70,7 +71,7 @@ def importers(name: str) -> list[Any]:
     """Return the modules that have this function of torch, with or without a library's patch."""
     forms = _FIRST_FORMS[name], getattr(dist, name), getattr(dist.distributed_c10d, name)
     ids = set(map(id, forms))
-    modules = {id(its): its for its in list(sys.modules.values())}.values()
+    modules = {id(module): module for module in with_group_functions.find()}.values()
     return [its for its in modules if id(getattr(its, "__dict__", {}).get(name)) in ids]
 
 

@@ -9,12 +9,14 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
 from resilient.frameworks import names as framework_names
+from resilient.imports import ModulesWith
 from resilient.private_names import Feature
 from resilient.torch_private import names as torch_names
 from resilient_run.decisions.faults import policy
@@ -363,3 +365,25 @@ def test_what_the_launcher_knows_only_by_its_name_exists() -> None:
     for name in (policy.CONFIG_ERROR, policy.INJECTED_ERROR):
         kind = pkgutil.resolve_name(name)
         assert f"{kind.__module__}.{kind.__qualname__}" == name
+
+
+def test_a_search_looks_only_at_new_modules_unless_an_old_one_is_gone(monkeypatch) -> None:
+    looks = []
+
+    class Counted:
+        @property
+        def __dict__(self) -> dict[str, Any]:
+            looks.append(self)
+            return {}
+
+    first, second, third = (SimpleNamespace(wanted=number) for number in range(3))
+    modules = {"counted": Counted(), "first": first, "last": SimpleNamespace()}
+    search = ModulesWith("wanted")
+    with monkeypatch.context() as patch:
+        patch.setattr("resilient.imports.sys", SimpleNamespace(modules=modules))
+        assert search.find() == [first]
+        modules["second"] = second
+        assert search.find() == [first, second] and len(looks) == 1
+        modules["third"] = third
+        modules["second"] = modules.pop("second")  # as after `importlib.reload`
+        assert search.find() == [first, second, third] and len(looks) == 2

@@ -51,7 +51,7 @@ import msgspec
 import psutil
 
 from resilient.errors import ConfigError
-from resilient.imports import import_all
+from resilient.imports import import_all, with_group_functions
 from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
 from resilient_run.lifeline import Lifeline
@@ -62,6 +62,8 @@ DEFAULT_PRELOAD = (
     "torch",
     "torch.distributed",
     "torch._dynamo",
+    "encodings.idna",  # for the first name of a host
+    "pdb",  # each worker patches it
     "resilient.process.train",
     "resilient.frameworks.accelerate",
     "resilient.frameworks.fabric",
@@ -387,6 +389,7 @@ class _Zygote:
             return False
         finally:
             gc.enable()
+        with_group_functions.find()
         gc.collect()
         # Otherwise the first garbage collection in each worker would copy all inherited memory
         # pages.
@@ -652,6 +655,7 @@ class _Zygote:
                 os.close(fd)
             os.environ.clear()
             os.environ.update(before)
+        with_group_functions.find()
         gc.collect()
         gc.freeze()
         collapse_heap()
