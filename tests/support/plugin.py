@@ -7,6 +7,7 @@ a test starts also inherits a mark in its environment, which identifies orphaned
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -79,6 +80,20 @@ def pytest_configure(config: pytest.Config) -> None:
         # Killed jobs leave temporary files behind, so use a directory that is removed at the end.
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
         config.warm_server = start_server()  # type: ignore[attr-defined]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Turn the garbage collector off while a process of pytest imports all tests and torch.
+
+    Afterwards it runs less often than usual, because many tests build large trees without cycles.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(20_000)
+        gc.enable()
 
 
 @pytest.fixture(scope="session", name="warm")

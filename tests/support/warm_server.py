@@ -11,6 +11,7 @@ import atexit
 import contextlib
 import gc
 import importlib
+import inspect
 import json
 import os
 import resource
@@ -30,10 +31,12 @@ from resilient_run.zygote.zygote import die_with_parent
 from tests.support.warm import MARK_LIMIT
 
 PRELOADED_MODULES = (
+    "torch.distributed.algorithms.ddp_comm_hooks",
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
     "torch.distributed.pipelining",
     "torch.distributed.tensor.parallel",
+    "torch.profiler._cupti_monitor",  # the first step of an optimizer imports it
     "torch.utils.serialization",
     "torchdata.stateful_dataloader",
     "sklearn.datasets",
@@ -63,6 +66,8 @@ def import_once() -> None:
 
     import resilient_run.agent.loop
     import resilient_run.commands.run  # noqa: F401
+    from resilient.imports import with_group_functions
+    from resilient.torch_private.names import check_torch
     from resilient_run.zygote import zygote
 
     # This process collapses the heap once. A zygote would copy most of it again for a short job.
@@ -74,6 +79,10 @@ def import_once() -> None:
         from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
         get_checkpoint_conversion_mapping("gpt2")
+    # Each process inherits the results of these searches. The last one is for torchrun.
+    check_torch()
+    with_group_functions.find()
+    inspect.stack()
 
     del os.environ["OPENBLAS_NUM_THREADS"]
     assert threading.active_count() == 1

@@ -34,7 +34,7 @@ def unbroken(warm: WarmServer, references: References) -> Callable[..., Run]:
             launcher = Launcher(warm, directory)
             keywords = {"script": script, "arguments": arguments, "num_ranks": num_ranks}
             try:
-                job = Launch(launcher, *options, **keywords, env=env)
+                job = Launch(launcher, "--spares=0", *options, **keywords, env=env)
                 # These two scripts write in each step, and have runs of any length.
                 run = job.wait_steps_to_the_end() if script in (SCRIPT, EXACT) else job.wait()
             finally:

@@ -9,7 +9,6 @@ import re
 from pathlib import Path
 
 import pytest
-from scipy import stats
 
 from resilient.protocol import events as ev
 from resilient_run.commands.plan import poisson_interval
@@ -145,7 +144,9 @@ def test_no_other_interval_is_noticeably_better(save_s):
 
 @pytest.mark.parametrize("count", [1, 3, 10, 200])
 def test_the_interval_of_a_count_is_that_of_the_chi_squared_distribution(count):
-    exact = stats.chi2.ppf(0.025, 2 * count) / 2, stats.chi2.ppf(0.975, 2 * count + 2) / 2
+    from scipy.special import chdtri  # only the process that runs this test pays for the import
+
+    exact = chdtri(2 * count, 0.975) / 2, chdtri(2 * count + 2, 0.025) / 2
     assert poisson_interval(count) == pytest.approx(exact, abs=0.02)
 
 

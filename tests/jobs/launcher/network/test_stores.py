@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import math
 import os
-import resource
 import signal
 import socket
 import threading
@@ -24,7 +23,6 @@ from resilient_run.agent import stores as stores_module
 from resilient_run.agent.stores import Stores
 from resilient_run.health.threads import in_thread
 from resilient_run.network.addresses import listen
-from resilient_run.zygote import store_process
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import is_alive
 from tests.support.calls import wait_result
@@ -34,6 +32,7 @@ from tests.support.warm import WarmServer
 SOON_S = 10.0
 MAX_FILES = 64
 MIB = 2**20
+SERVE = "tests.jobs.launcher.network.small_store:serve"
 
 
 def has_ipv6() -> bool:
@@ -50,12 +49,6 @@ HOSTS = [
 ]
 
 
-def serve(max_bytes: int, channel_fd: int, listening_fd: int) -> None:
-    """Run a store process that may have only a few files."""
-    resource.setrlimit(resource.RLIMIT_NOFILE, (MAX_FILES, MAX_FILES))
-    store_process.main(channel_fd, listening_fd, max_bytes)
-
-
 class Leader:
     """Stands in for an agent and its zygote. Its timers run only in `wait_until`."""
 
@@ -69,7 +62,7 @@ class Leader:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             fds = [1, 2, theirs.fileno(), listening_fd]
-            self.pids.append(self._warm.fork(f"{__name__}:serve", [max_bytes], fds))
+            self.pids.append(self._warm.fork(SERVE, [max_bytes, MAX_FILES], fds))
         return ours
 
     def stores(self, host: str = "127.0.0.1", **where: Any) -> Stores:
