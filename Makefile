@@ -21,7 +21,7 @@ PARALLEL := -n 4 --dist worksteal
 GPU_PYTEST = $(GPU_VENV)/bin/python -m pytest $(RECORD) --device cuda \
   $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/$(GPU_REPORT).txt $(GPU_TESTS)
 GPU_REPORT := gpu-report
-GPU_TESTS  := tests/gpu tests/jobs/recovery
+GPU_TESTS  := tests/gpu tests/jobs/recovery tests/jobs/equivalence
 # `make test-nightly` clears this condition of the markers.
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
@@ -48,8 +48,10 @@ lint: $(VENV)/.dev ## run ruff, mypy and import-linter
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 
+# The linters use only one core, so they run beside the tests.
 test: $(VENV)/.dev ## run the linters and the tests that are not slow; TORCH=2.14.1 chooses another torch
-	+@$(EACH) lint; linted=$$?; $(EACH) test-quick || exit; \
+	+@linters=$$(mktemp); $(EACH) lint >$$linters 2>&1 & $(EACH) test-quick; tested=$$?; \
+	  wait $$!; linted=$$?; cat $$linters; rm $$linters; test $$tested = 0 || exit $$tested; \
 	  test $$linted = 0 || { echo 'The tests have passed, but `make lint` has failed.'; exit 1; }
 
 test-quick: $(VENV)/.dev

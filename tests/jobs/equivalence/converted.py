@@ -1,6 +1,7 @@
-"""Runs one row under `resilient-run`: converted.py OUT ROW [RANK STEP | STOP].
+"""Runs one row under `resilient-run`: converted.py OUT ROW LAYOUT [FAULT ...].
 
-The rank RANK dies at the second batch of the step STEP. The job stops after STOP steps.
+A FAULT is one that `--inject` cannot cause: `stop:STEPS`, or a kill or an exception at a place
+that only recording.py knows.
 """
 
 import sys
@@ -13,12 +14,12 @@ from tests.jobs.equivalence.recording import record, watch_optimizers
 from tests.jobs.equivalence.table import all_rows
 
 
-@resilient.train
-def main(job, out, name, *fault):
-    numbers = tuple(map(int, fault))
-    if len(numbers) == 1:
-        register_optimizer_step_post_hook(lambda *_: job.step + 1 in numbers and job.stop())
-    record(all_rows()[name], job, Path(out), numbers if len(numbers) == 2 else None)
+@resilient.train(exact=sys.argv[3] == "exact")
+def main(job, out, name, layout, *faults):
+    stops = [int(fault.partition(":")[2]) for fault in faults if fault.startswith("stop:")]
+    if stops:
+        register_optimizer_step_post_hook(lambda *_: job.step + 1 in stops and job.stop())
+    record(all_rows()[name], job, Path(out), layout, faults)
 
 
 watch_optimizers()

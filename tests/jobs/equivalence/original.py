@@ -1,23 +1,26 @@
-"""Runs rows under torchrun, without any code of `resilient`: original.py OUT ROW-RANKS [...].
+"""Runs rows under torchrun, without any code of `resilient`: original.py OUT ROW-LAYOUT [...].
 
 The import of torch takes much longer than a row. So only this process imports it. It then becomes
 the agent of torchrun for each number of ranks, and forks the ranks. Each rank forks a process for
-each row. The results of a row go to the directory OUT/ROW-RANKS.
+each row. The results of a row go to the directory OUT/ROW-LAYOUT.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import importlib
 import os
 import sys
 import traceback
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from tests.jobs.equivalence.recording import record, watch_optimizers
@@ -39,15 +42,35 @@ class EveryNth:
         return len(self._whole) // dist.get_world_size()
 
 
+class CountedLoader(DataLoader):
+    """Counts the steps of the job, as the loop of a script for torchrun would."""
+
+    step_due, num_done = True, 0
+    commit: Callable[[], None]
+
+    def __iter__(self) -> Any:
+        return self._counted(super().__iter__())  # this call draws a seed, so it must not wait
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            try:
+                yield batch
+            finally:  # also at a `break`
+                self.commit()
+
+
 class PlainJob:
     """Does what a script for torchrun does in the places in which the converted one uses `job`."""
 
-    generation = step = 0  # they only tell which notes a fault has made obsolete
+    generation = step = 0
 
-    def __init__(self) -> None:
+    def __init__(self, device: torch.device) -> None:
         self.rank, self.world_size = dist.get_rank(), dist.get_world_size()
-        self.first_world_size = self.world_size
+        self.first_world_size, self.device = self.world_size, device
         self._told_the_epoch: list[Any] = []
+        self._periodic: list[tuple[int, Callable[[], None]]] = []
+        self._num_epochs, self._is_step_made = 0, False
+        register_optimizer_step_post_hook(lambda *_: setattr(self, "_is_step_made", True))
 
     def loader(
         self, data: Any, batch_size: int = 1, shuffle: bool = False, seed: int = 0, **options: Any
@@ -70,8 +93,8 @@ class PlainJob:
             self._told_the_epoch.append(options["sampler"])
         elif not isinstance(options["sampler"], DistributedSampler):
             options["sampler"] = EveryNth(options["sampler"])
-        loader = DataLoader(data, batch_size, **options)
-        loader.step_due, loader.num_done = True, 0
+        loader = CountedLoader(data, batch_size, **options)
+        loader.commit = self._commit_if_made
         return loader
 
     def _part_of(self, stream: Any) -> Any:
@@ -80,11 +103,22 @@ class PlainJob:
         self._told_the_epoch.append(split_dataset_by_node(stream, self.rank, self.world_size))
         return self._told_the_epoch[-1]
 
-    def epochs(self, num_epochs: int) -> Iterator[int]:
-        for epoch in range(num_epochs):
+    def epochs(self, num_epochs: int = sys.maxsize) -> Iterator[int]:
+        for epoch in range(self._num_epochs, num_epochs):
+            self._num_epochs = epoch + 1
             for each in self._told_the_epoch:
                 each.set_epoch(epoch)
             yield epoch
+
+    def build(self, factory: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
+        return factory(*arguments, **keywords)
+
+    def every(self, num_steps: int, call: Callable[[], None]) -> None:
+        self._periodic.append((num_steps, call))
+
+    def section(self, name: str) -> contextlib.AbstractContextManager[None]:
+        self._commit_if_made()
+        return contextlib.nullcontext()
 
     def protect(self, **objects: Any) -> None:
         pass
@@ -93,7 +127,16 @@ class PlainJob:
         pass
 
     def commit(self) -> None:
-        pass
+        self.step, self._is_step_made = self.step + 1, False
+        for num_steps, call in self._periodic:
+            if self.step % num_steps == 0:
+                call()
+
+    skip = commit
+
+    def _commit_if_made(self) -> None:
+        if self._is_step_made:
+            self.commit()
 
 
 def _has_accelerator() -> bool:
@@ -101,27 +144,30 @@ def _has_accelerator() -> bool:
     return state is not None and state.is_initialized()
 
 
-def run(row: Row, out: Path) -> None:
+def run(row: Row, layout: str, out: Path) -> None:
+    device = torch.device("cpu")
+    if layout == "gpu":
+        torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
     dist.init_process_group(
-        "gloo",
+        "cpu:gloo,cuda:nccl" if layout == "gpu" else "gloo",
         init_method=f"file://{out}/store",  # the store of torchrun has the keys of earlier rows
         rank=int(os.environ["RANK"]),
         world_size=int(os.environ["WORLD_SIZE"]),
     )
-    record(row, PlainJob(), out)
+    record(row, PlainJob(device), out, layout)
     dist.barrier()
 
 
-def run_rank(out: Path, rows: list[Row]) -> None:
+def run_rank(out: Path, rows: list[tuple[Row, str]]) -> None:
     watch_optimizers()
-    for row in rows:
-        directory = out / f"{row.name}-{os.environ['WORLD_SIZE']}"
+    for row, layout in rows:
+        directory = out / f"{row.name}-{layout}"
         directory.mkdir(exist_ok=True)
         if pid := os.fork():
             os.waitpid(pid, 0)
             continue
         try:
-            run(row, directory)
+            run(row, layout, directory)
         except BaseException:
             (directory / f"error-{os.environ['RANK']}.txt").write_text(traceback.format_exc())
         finally:
@@ -130,8 +176,9 @@ def run_rank(out: Path, rows: list[Row]) -> None:
 
 def main(out: str, *cases: str) -> None:
     rows = defaultdict(list)  # by the number of ranks
-    for name, _, num_ranks in (case.partition("-") for case in cases):
-        rows[num_ranks].append(all_rows()[name])
+    for name, _, layout in (case.partition("-") for case in cases):
+        row = all_rows()[name]
+        rows[str(row.num_ranks(layout))].append((row, layout))
     if "TORCHELASTIC_RUN_ID" in os.environ:
         run_rank(Path(out), rows[os.environ["WORLD_SIZE"]])
         return
@@ -139,7 +186,7 @@ def main(out: str, *cases: str) -> None:
     assert sys.modules.setdefault("resilient", None) is None
     from torch.distributed.run import main as torchrun
 
-    needs = [module for its in rows.values() for row in its for module in row.needs]
+    needs = [module for group in rows.values() for row, _ in group for module in row.needs]
     for module in ("torch._dynamo", *needs):  # each optimizer imports the first one
         importlib.import_module(module)
     gc.freeze()  # or the garbage collector of each fork would copy the whole heap

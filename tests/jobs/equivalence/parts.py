@@ -5,15 +5,21 @@ The numbers have 64 bits, so that another order of a sum changes very little.
 
 from __future__ import annotations
 
+import sys
+from types import SimpleNamespace
 from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 from torch.nn import functional as F
+from torch.nn.parallel import DistributedDataParallel as DDP
 
-from tests.jobs.equivalence.recording import note_samples
+from tests.jobs.equivalence.recording import device, layout, note_samples
 
 NUM_EPOCHS = 3
+State = getattr(sys.modules.get("resilient"), "State", SimpleNamespace)
+"""`resilient.State`. The original runs without the package."""
 
 
 class Points(torch.utils.data.Dataset):
@@ -35,7 +41,18 @@ class Points(torch.utils.data.Dataset):
 
 def net(*middle: nn.Module) -> nn.Sequential:
     """Return a classifier for `Points`. The layers `middle` get 8 features."""
-    return nn.Sequential(nn.Linear(6, 8), nn.Tanh(), *middle, nn.Linear(8, 3)).double()
+    layers = nn.Linear(6, 8), nn.Tanh(), *middle, nn.Linear(8, 3)
+    return nn.Sequential(*layers).to(device(), torch.float64)
+
+
+def sharded(model: Any) -> Any:
+    fully_shard(model[0])
+    return fully_shard(model)
+
+
+def parallel(model: nn.Sequential) -> Any:
+    """Wrap a model as the layout says. A row with `also_in=("fsdp",)` must use this function."""
+    return sharded(model) if layout() == "fsdp" else DDP(model)
 
 
 def adam(model: nn.Module) -> torch.optim.AdamW:
@@ -46,7 +63,7 @@ def adam(model: nn.Module) -> torch.optim.AdamW:
 def loss_of(model: Any, batch: Any) -> torch.Tensor:
     ids, inputs, labels = batch
     note_samples(ids)
-    return F.cross_entropy(model(inputs), labels)
+    return F.cross_entropy(model(inputs.to(device())), labels.to(device()))
 
 
 def update(optimizer: torch.optim.Optimizer) -> None:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import json
 import os
 import signal
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -23,19 +25,28 @@ class _Recording:
     """The notes of one call of a script.
 
     Args:
-        dies_in: the rank that dies at the second batch of a step, and this step.
+        faults: texts such as `kill:rank=1,step=5,at=second-batch` or `raise:rank=0,at=end`. Each
+            one happens once, and leaves a file with its name in `out`.
     """
 
-    def __init__(self, job: Any, out: Path, dies_in: tuple[int, int] | None) -> None:
-        self._job, self._out, self._dies_in = job, out, dies_in
+    def __init__(self, job: Any, out: Path, layout: str, faults: Sequence[str]) -> None:
+        self._job, self._out, self._faults = job, out, faults
+        self.layout, self.device = layout, job.device
         self._step_of_last_batch: int | None = None
 
+    def cause_fault(self, place: str) -> None:
+        for kind in ("kill", "raise"):
+            fault = f"{kind}:rank={self._job.rank},{place}"
+            if fault in self._faults and not (self._out / fault).exists():
+                (self._out / fault).touch()
+                if kind == "raise":
+                    raise RuntimeError(f"the test has asked for {fault}")
+                os.kill(os.getpid(), signal.SIGKILL)
+
     def note_samples(self, ids: list[int]) -> None:
-        job, died = self._job, self._out / "died"
-        is_second = self._step_of_last_batch == job.step
-        if is_second and self._dies_in == (job.rank, job.step) and not died.exists():
-            died.touch()
-            os.kill(os.getpid(), signal.SIGKILL)
+        job = self._job
+        if self._step_of_last_batch == job.step:
+            self.cause_fault(f"step={job.step},at=second-batch")
         self._step_of_last_batch = job.step
         self.note("samples", ids)
 
@@ -53,6 +64,23 @@ def note_samples(ids: torch.Tensor) -> None:
     _current.note_samples(ids.tolist())
 
 
+def reached(*place: object) -> None:
+    """Cause the fault `at=PLACE`, whose parts are joined by dots. Collective.
+
+    All ranks get here first, so that no rank misses the end of a step.
+    """
+    dist.barrier()
+    _current.cause_fault(f"at={'.'.join(map(str, place))}")
+
+
+def layout() -> str:
+    return _current.layout
+
+
+def device() -> torch.device:
+    return _current.device
+
+
 def _note_rates(optimizer: torch.optim.Optimizer, *_: Any) -> None:
     _current.note("rates", [float(group["lr"]) for group in optimizer.param_groups])
 
@@ -62,10 +90,10 @@ def watch_optimizers() -> None:
     register_optimizer_step_pre_hook(_note_rates)
 
 
-def record(row: Row, job: Any, out: Path, dies_in: tuple[int, int] | None = None) -> None:
+def record(row: Row, job: Any, out: Path, layout: str, faults: Sequence[str] = ()) -> None:
     """Run the script of a row, and save the final state of the objects that it returns."""
     global _current
-    _current = _Recording(job, out, dies_in)
+    _current = _Recording(job, out, layout, faults)
     torch.manual_seed(0)
     torch.save(_state_of(row.script(job)), out / f"final-{job.rank}.pt")
 
@@ -84,4 +112,4 @@ def _state_of(value: Any) -> Any:
         return {name: _state_of(value[name]) for name in sorted(value)}
     if isinstance(value, DTensor):
         value = value.full_tensor()
-    return value.detach().clone() if isinstance(value, torch.Tensor) else value
+    return value.detach().to("cpu", copy=True) if isinstance(value, torch.Tensor) else value

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 from resilient_run.commands.export import export
-from tests.jobs.equivalence.table import Row
-from tests.jobs.launcher.harness import Launcher, Run
+from tests.jobs.equivalence.columns import MODES, Cell
+from tests.jobs.launcher.harness import Launcher, Run, without_state
 from tests.jobs.recovery.harness import flatten
 from tests.support.references import References
 from tests.support.waiting import wait_until
@@ -38,12 +38,14 @@ class Result:
         batches: the numbers of the samples in each batch, by rank.
         steps: the sorted numbers of the samples of all ranks, for each step of the job.
         rates: for each optimizer step, the different learning rates that the ranks have used.
+        stderr: what the launcher and the ranks have said.
     """
 
     states: list[dict[str, Any]]
     batches: dict[int, list[list[int]]]
     steps: list[list[int]]
     rates: list[set[tuple[float, ...]]]
+    stderr: str
 
 
 def read_result(out: Path) -> Result:
@@ -61,18 +63,27 @@ def read_result(out: Path) -> Result:
             rates[step, counts[step, rank]].add(tuple(values))
             counts[step, rank] += 1
     states = [flatten(torch.load(path)) for path in sorted(out.glob("final-*.pt"))]
-    return Result(states, dict(batches), [*map(sorted, steps.values())], [*rates.values()])
+    stderr = without_state("".join(path.read_text() for path in out.glob("err.txt")))
+    return Result(states, dict(batches), [*map(sorted, steps.values())], [*rates.values()], stderr)
 
 
-def _check(run: Run, *, has_fault: bool) -> None:
-    assert run.status == 0, run.stderr
-    assert (len(run.effects("PublishPlan")) > 1) == has_fault, run.stderr
+def _faults_of(cell: Cell) -> list[str]:
+    """Return the faults of a cell in the form of `--inject`."""
+    places = cell.row.kill.replace("rank=-1", f"rank={cell.row.num_ranks(cell.layout) - 1}").split()
+    if cell.fault == "kill":
+        return [f"kill:{place}" for place in dict.fromkeys(places)]
+    return [f"{'raise' if cell.fault == 'error' else 'kill'}:{places[0]}"]
+
+
+def _original_of(cell: Cell) -> str:
+    return f"{cell.row.name}-{'two' if cell.layout == 'exact' else cell.layout}"
 
 
 def _run_originals(out: Path, cases: list[str]) -> None:
     """Start a new interpreter, because the warm server has imported `resilient`."""
     command, env = [sys.executable, HERE / "original.py", out, *cases], dict(os.environ)
     env["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT), env.get("PYTHONPATH")]))
+    env["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # otherwise no fork could use a GPU
     output = out / "output.txt"
     with output.open("w") as file:
         process = subprocess.Popen(
@@ -99,53 +110,57 @@ class Runs:
     """Starts the runs of one test in the directory `base`.
 
     Args:
-        selected: the rows that any test will ask for, each with its number of ranks.
+        selected: the cells that any test will ask for.
     """
 
     def __init__(
-        self,
-        warm: WarmServer,
-        references: References,
-        base: Path,
-        selected: Iterable[tuple[Row, int]],
+        self, warm: WarmServer, references: References, base: Path, selected: Iterable[Cell]
     ) -> None:
         self._warm, self._references, self._base = warm, references, base
-        self._cases = sorted({f"{row.name}-{num_ranks}" for row, num_ranks in selected})
+        self._cases = sorted(set(map(_original_of, selected)))
 
-    def original(self, row: Row, num_ranks: int) -> Result:
+    def original(self, cell: Cell) -> Result:
         """Return the result under torchrun. The first test that asks runs all selected rows."""
         key = (HERE / "original.py", self._cases)
         out = self._references(key, lambda out: _run_originals(out, self._cases))
-        out /= f"{row.name}-{num_ranks}"
+        out /= _original_of(cell)
         errors = [path.read_text() for path in out.glob("error-*")]
         assert not errors, "the original has failed:\n" + "\n".join(errors)
         result = read_result(out)
-        assert len(result.states) == len(result.batches) == num_ranks and result.rates
+        assert len(result.states) == len(result.batches) == cell.row.num_ranks(cell.layout)
+        assert result.rates
         return result
 
-    def unbroken(self, row: Row, num_ranks: int) -> Result:
+    def unbroken(self, cell: Cell) -> Result:
         def make(out: Path) -> None:
-            _check(self.launch(row, num_ranks, "--spares=0", base=out), has_fault=False)
+            run = self.launch(cell, "--spares=0", base=out)
+            assert run.status == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
 
-        key = (HERE / "converted.py", row.name, num_ranks)
-        return read_result(self._references(key, make) / "run0")
+        return read_result(self._references((HERE / "converted.py", cell.name), make) / "run0")
 
-    def killed(self, row: Row, num_ranks: int, *options: str) -> Result:
-        place = dict(item.split("=") for item in row.kill.split(","))
-        if place.get("at") == "second-batch":
-            run = self.launch(row, num_ranks, *options, fault=(place["rank"], place["step"]))
-        else:
-            run = self.launch(row, num_ranks, *options, f"--inject=kill:{row.kill}")
-        _check(run, has_fault=True)
+    def broken(self, cell: Cell) -> Result:
+        """Run a cell with kills or with an error, and check that each of its faults happens."""
+        faults = _faults_of(cell)
+        own = [fault for fault in faults if "step=" not in fault or "second-batch" in fault]
+        options = [f"--inject={fault}" for fault in faults if fault not in own]
+        if cell.fault != "kill":
+            options += ["--spares=0", *["--replace=no"] * (cell.fault == "fewer")]
+        run = self.launch(cell, *options, faults=own)
+        assert run.status == 0 and len(run.effects("PublishPlan")) > 1, run.stderr
+        assert "did not happen" not in run.stderr, run.stderr
+        assert all((run.directory / fault).exists() for fault in own), run.stderr
         return read_result(run.directory)
 
-    def stopped(self, row: Row, sizes: Sequence[int]) -> Result:
-        """Start the script on these numbers of ranks. Each start but the last makes 15 steps."""
-        saved = f"--checkpoint-dir={self._base}/saved"
+    def stopped(self, cell: Cell) -> Result:
+        """Start the script two or three times. Each start but the last makes 15 steps."""
+        sizes = (2, 1, 2) if cell.fault == "resize" else (2, 2)
+        options = f"--checkpoint-dir={self._base}/saved", "--spares=0"
         for number, num_ranks in enumerate(sizes, 1):
             (base := self._base / f"start-{number}").mkdir()
-            stop = [str(15 * number)] if number < len(sizes) else []
-            run = self.launch(row, num_ranks, saved, "--spares=0", fault=stop, base=base)
+            stop = [f"stop:{15 * number}"] if number < len(sizes) else []
+            run = self.launch(
+                cell, *options, f"--nproc-per-node={num_ranks}", faults=stop, base=base
+            )
             assert run.status == (os.EX_TEMPFAIL if stop else 0), run.stderr
         return read_result(run.directory)
 
@@ -155,18 +170,17 @@ class Runs:
         return torch.load(self._base / "exported.pt")
 
     def launch(
-        self,
-        row: Row,
-        num_ranks: int,
-        *options: str,
-        fault: Iterable[str] = (),
-        base: Path | None = None,
+        self, cell: Cell, *options: str, faults: Iterable[str] = (), base: Path | None = None
     ) -> Run:
-        """Run the converted script to its end. It writes to the directory of the run."""
+        """Run the converted script to its end. It writes to the directory of the run.
+
+        The options take the place of those that follow from the cell.
+        """
         launcher = Launcher(self._warm, base or self._base)
         out = launcher.base / "run0"
-        launch = ("--standalone", f"--nproc-per-node={num_ranks}", *options)
-        run = launcher(*launch, HERE / "converted.py", out, row.name, *fault)
+        size = f"--nproc-per-node={cell.row.num_ranks(cell.layout)}"
+        script = HERE / "converted.py", out, cell.row.name, cell.layout, *faults
+        run = launcher("--standalone", size, *MODES[cell.mode], *options, *script)
         try:
             run.wait(out)
         finally:
@@ -181,6 +195,9 @@ def assert_same_states(got: Result, expected: Result, tolerance: float = 0.0) ->
     for rank, state in enumerate(got.states):
         assert state.keys() == expected.states[rank].keys()
         for name, value in expected.states[rank].items():
+            if isinstance(value, str):
+                assert state[name] == value, f"{name} differs on rank {rank}"
+                continue
             torch.testing.assert_close(
                 state[name],
                 value,

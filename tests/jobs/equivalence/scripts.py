@@ -13,7 +13,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
-from torch.distributed.fsdp import fully_shard
 from torch.func import functional_call
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -28,7 +27,17 @@ from torch.utils.data import (
     default_collate,
 )
 
-from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
+from tests.jobs.equivalence.parts import (
+    NUM_EPOCHS,
+    Points,
+    adam,
+    fit,
+    loss_of,
+    net,
+    parallel,
+    sharded,
+    update,
+)
 from tests.jobs.equivalence.recording import note_samples
 from tests.jobs.equivalence.table import row
 
@@ -179,7 +188,7 @@ def buffers_that_are_broadcast_and_a_late_kill(job):
     return fit(job, DDP(net(nn.BatchNorm1d(8), Centred())))
 
 
-@row("rank=1,step=14,at=optimizer", differs_on_fewer=LOCAL_STATISTICS)
+@row("rank=1,step=14,at=optimizer", also_in=("gpu",), differs_on_fewer=LOCAL_STATISTICS)
 def buffers_of_each_rank(job):
     return fit(job, DDP(net(nn.BatchNorm1d(8), Centred()), broadcast_buffers=False))
 
@@ -271,9 +280,9 @@ def two_modules_with_two_optimizers(job):
 # ------------------------------------------------------------ the habits of a loop
 
 
-@row("rank=0,step=12", differs_on_fewer=RANDOM)
+@row("rank=0,step=12", also_in=("fsdp", "gpu"), differs_on_fewer=RANDOM)
 def dropout(job):
-    return fit(job, DDP(net(nn.Dropout(0.3))))
+    return fit(job, parallel(net(nn.Dropout(0.3))))
 
 
 @row("rank=1,step=17,at=optimizer", also_on=3, is_quick=True, differs_on_fewer=RANDOM)
@@ -282,9 +291,9 @@ def seed_of_each_rank(job):
     return fit(job, DDP(net(nn.Dropout(0.3))), job.loader(Points(), 4, shuffle=True))
 
 
-@row("rank=0,step=1", also_on=4)
+@row("rank=0,step=1", also_on=4, also_in=("fsdp",))
 def clipping(job):
-    model = DDP(net())
+    model = parallel(net())
     optimizer, loader = adam(model), job.loader(Points(), 4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(NUM_EPOCHS):
@@ -332,9 +341,9 @@ def continue_after_nan(job):
     return {"model": model, "optimizer": optimizer}
 
 
-@row("rank=1,step=8,at=after-step")
+@row("rank=1,step=8,at=after-step", also_in=("fsdp",))
 def warm_up_and_cosine(job):
-    model = DDP(net())
+    model = parallel(net())
     optimizer = adam(model)
     phases = [
         lr_scheduler.LinearLR(optimizer, 0.2, total_iters=6),
@@ -710,12 +719,7 @@ def zero_redundancy(job):
     return result_of_sharded_optimizer(job, model, optimizer.optim)
 
 
-def sharded(model):
-    fully_shard(model[0])
-    return fully_shard(model)
-
-
-@row("rank=0,step=14", also_on=3, is_quick=True)
+@row("rank=0,step=14", also_on=3, also_in=("gpu",), is_quick=True)
 def fsdp(job):
     return fit(job, sharded(net()), job.loader(Points(), 4, shuffle=True))
 
@@ -776,9 +780,9 @@ def shuffle_with_a_seed(job):
     return fit(job, DDP(net()), job.loader(Points(), 4, shuffle=True, seed=7))
 
 
-@row("rank=1,step=11", also_on=3)
+@row("rank=1,step=11", also_on=3, also_in=("fsdp",))
 def length_that_needs_padding(job):
-    return fit(job, DDP(net()), job.loader(Points(91), 4, shuffle=True))
+    return fit(job, parallel(net()), job.loader(Points(91), 4, shuffle=True))
 
 
 @row("rank=0,step=10,at=optimizer")

@@ -5,7 +5,8 @@ A comparison of two runs of our own cannot see what both get wrong. So each row 
 
 A row is a function of `job`. It trains, and returns the objects whose final state counts. In
 converted.py, it gets the real job. In original.py, it gets a stand-in that consists of plain torch.
-The rows are in scripts.py and framework_scripts.py, and runs.py has the comparisons.
+The rows are in scripts.py, loop_scripts.py and framework_scripts.py. columns.py has the faults, the
+layouts and the modes with which each row runs, and test_table.py says what must be equal.
 """
 
 from __future__ import annotations
@@ -24,28 +25,44 @@ class Row:
 
     Attributes:
         kill: the place of the fault, as in `--inject kill:...`. With `at=second-batch`, the rank
-            dies between two batches of one step.
+            dies between two batches of one step. Without a step, `at` names a call of
+            `recording.reached`, and rank -1 is the last rank. Spaces separate several places.
         also_on: a larger number of ranks on which the script runs, besides two.
+        also_in: further layouts of columns.py that the script allows: "fsdp", "gpu" or "exact".
+        without: values of any column that make no sense for this script.
         is_quick: whether `make test` runs the script on two ranks.
         is_stopped: whether it is also stopped and started again, on two ranks and on one.
         needs: the modules that it imports, besides torch.
         differs_on_fewer: the reason why fewer ranks compute another model from the same samples.
         refusal: words of the line that ends the job in its first steps, because a recovery could
-            not restore the state of this script. Such a row needs no `kill`.
+            not restore the state of this script. Such a row needs no `kill`, and runs only in its
+            last layout.
+        warns: those of `test_table.WARNINGS` that a kill causes. Without a fault, the ranks must
+            then print no line at all. None: the lines are not checked.
     """
 
     script: Script
     kill: str
     also_on: int | None = None
+    also_in: tuple[str, ...] = ()
+    without: tuple[str, ...] = ()
     is_quick: bool = False
     is_stopped: bool = False
     needs: tuple[str, ...] = ()
     differs_on_fewer: str = ""
     refusal: str = ""
+    warns: tuple[str, ...] | None = None
 
     @property
     def name(self) -> str:
         return self.script.__name__
+
+    @property
+    def layouts(self) -> tuple[str, ...]:
+        return ("two", *(["more"] if self.also_on else []), *self.also_in)
+
+    def num_ranks(self, layout: str) -> int:
+        return self.also_on if layout == "more" and self.also_on else 2
 
 
 def row(kill: str = "", **expected: Any) -> Callable[[Script], Row]:
@@ -60,4 +77,4 @@ def rows_of(module: str) -> dict[str, Row]:
 
 
 def all_rows() -> dict[str, Row]:
-    return rows_of("scripts") | rows_of("framework_scripts")
+    return rows_of("scripts") | rows_of("loop_scripts") | rows_of("framework_scripts")

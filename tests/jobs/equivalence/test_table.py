@@ -1,18 +1,18 @@
-"""Each script of the table computes under `resilient-run` what it computes under torchrun.
+"""Each cell of the table computes under `resilient-run` what its row computes under torchrun.
 
-`make test` runs the quick rows. `make test-frameworks` runs the rows with the marker `frameworks`.
+`make test` runs the quick cells, `make test-all` the pairwise sample, and `make test-nightly` all
+cells. To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
+from tests.jobs.equivalence.columns import Cell, cells_of, sample_of
 from tests.jobs.equivalence.runs import (
     TOLERANCE,
     Runs,
@@ -21,7 +21,7 @@ from tests.jobs.equivalence.runs import (
     assert_same_states,
     read_result,
 )
-from tests.jobs.equivalence.table import Row, all_rows, rows_of
+from tests.jobs.equivalence.table import all_rows, rows_of
 from tests.jobs.recovery.frameworks.runs import HAS_FRAMEWORKS, NEEDS_FRAMEWORKS
 from tests.support.references import References
 from tests.support.warm import WarmServer
@@ -29,24 +29,25 @@ from tests.support.warm import WarmServer
 # The first test waits for the originals of all rows.
 pytestmark = pytest.mark.timeout(600)
 OF_FRAMEWORKS = rows_of("framework_scripts")
+ROWS = list(all_rows().values())
+CELLS = [cell for row in ROWS for cell in cells_of(row)]
+SAMPLE = set(sample_of(ROWS))
+WARNINGS = ("these values", "before the batches of the epoch runs again")
 
 
-def cases(rows: list[Row]) -> Iterator[Any]:
-    for row in rows:
-        for num_ranks in filter(None, (2, row.also_on)):
-            marks = []
-            if not (row.is_quick and num_ranks == 2):
-                marks.append(pytest.mark.slow)
-            if row.name in OF_FRAMEWORKS:
-                marks += NEEDS_FRAMEWORKS
-            yield pytest.param(row, num_ranks, id=f"{row.name}-{num_ranks}", marks=marks)
+def case_of(cell: Cell, *, is_quick: bool, is_by_day: bool = True) -> Any:
+    marks = [] if is_quick else [pytest.mark.slow if is_by_day else pytest.mark.nightly]
+    if cell.row.name in OF_FRAMEWORKS:
+        marks += NEEDS_FRAMEWORKS
+    if cell.layout == "gpu":
+        marks += [pytest.mark.gpu, pytest.mark.skipif("torch.cuda.device_count() < 2")]
+    return pytest.param(cell, id=cell.name, marks=marks)
 
 
-def for_each(rows: list[Row]) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize(("row", "num_ranks"), list(cases(rows)))
-
-
-ROWS = [row for row in all_rows().values() if not row.refusal]
+def for_cells_with(*faults: str) -> pytest.MarkDecorator:
+    cells = [cell for cell in CELLS if cell.fault in faults]
+    cases = [case_of(cell, is_quick=cell.is_quick, is_by_day=cell in SAMPLE) for cell in cells]
+    return pytest.mark.parametrize("cell", cases)
 
 
 @pytest.fixture
@@ -54,53 +55,61 @@ def runs(
     warm: WarmServer, references: References, tmp_path: Path, request: pytest.FixtureRequest
 ) -> Runs:
     """Each process of pytest has the items of all processes, so they agree on the selected rows."""
-    chosen = [item.callspec.params for item in request.session.items if item.path == request.path]
-    selected = [
-        (its["row"], its["num_ranks"])
-        for its in chosen
-        if HAS_FRAMEWORKS or its["row"].name not in OF_FRAMEWORKS
-    ]
+    items = [item for item in request.session.items if item.path == request.path]
+    cells = [item.callspec.params["cell"] for item in items]
+    selected = [cell for cell in cells if HAS_FRAMEWORKS or cell.row.name not in OF_FRAMEWORKS]
     return Runs(warm, references, tmp_path, selected)
 
 
-@for_each(ROWS)
-def test_without_a_fault(runs: Runs, row: Row, num_ranks: int) -> None:
-    """A sum of two terms has only one result. On more ranks, the order of a sum may differ."""
-    original, unbroken = runs.original(row, num_ranks), runs.unbroken(row, num_ranks)
+@for_cells_with("none")
+def test_without_a_fault(runs: Runs, cell: Cell) -> None:
+    original, unbroken = runs.original(cell), runs.unbroken(cell)
     assert_same_course(unbroken, original)
-    assert_same_states(unbroken, original, 0.0 if num_ranks == 2 else TOLERANCE)
+    if cell.reference is None:
+        assert_same_states(unbroken, original)
+    else:
+        assert_same_states(unbroken, runs.unbroken(cell.reference))
+        if not (cell.layout == "exact" and cell.row.differs_on_fewer):
+            assert_same_states(unbroken, original, TOLERANCE)
+    assert cell.row.warns is None or "resilient:" not in unbroken.stderr
 
 
-@for_each(ROWS)
-def test_with_a_kill(runs: Runs, row: Row, num_ranks: int) -> None:
-    original, killed = runs.original(row, num_ranks), runs.killed(row, num_ranks)
-    assert_same_course(killed, original)
-    assert_same_states(killed, original if num_ranks == 2 else runs.unbroken(row, num_ranks))
+@for_cells_with("kill", "error")
+def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
+    original, broken = runs.original(cell), runs.broken(cell)
+    assert_same_course(broken, original)
+    assert_same_states(broken, runs.unbroken(cell.reference) if cell.reference else original)
+    if cell.row.warns is not None:
+        warns = tuple(words for words in WARNINGS if words in broken.stderr.lower())
+        assert warns == cell.row.warns, broken.stderr
 
 
-@for_each(ROWS)
-def test_on_fewer_ranks(runs: Runs, row: Row, num_ranks: int) -> None:
-    original, shrunk = runs.original(row, num_ranks), runs.killed(row, num_ranks, "--replace=no")
-    assert len(shrunk.states) == num_ranks - 1
+@for_cells_with("fewer")
+def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
+    original, shrunk = runs.original(cell), runs.broken(cell)
+    assert len(shrunk.states) == len(original.states) - 1
     assert_same_global_batches(shrunk, original)
     assert shrunk.rates == original.rates, "the learning rates differ"
-    if not row.differs_on_fewer:
+    if cell.layout == "exact":
+        assert_same_states(shrunk, runs.unbroken(cell.reference))
+    elif not cell.row.differs_on_fewer:
         assert_same_states(shrunk, original, TOLERANCE)
 
 
-@pytest.mark.slow
-@for_each([replace(row, also_on=None) for row in ROWS if row.is_stopped])
-@pytest.mark.parametrize(("sizes", "tolerance"), [((2, 2), 0.0), ((2, 1, 2), TOLERANCE)], ids=str)
-def test_with_stops(runs: Runs, row: Row, num_ranks: int, sizes: tuple, tolerance: float) -> None:
-    result = runs.stopped(row, sizes)
-    assert_same_states(result, runs.original(row, num_ranks), tolerance)
+@for_cells_with("stop", "resize")
+def test_with_stops(runs: Runs, cell: Cell) -> None:
+    result = runs.stopped(cell)
+    assert_same_states(result, runs.original(cell), TOLERANCE if cell.fault == "resize" else 0.0)
     if ".best" in result.states[0]:  # only rank 0 has this object
         assert torch.equal(runs.exported("best")["weights"], result.states[0][".best"])
 
 
-@for_each([row for row in all_rows().values() if row.refusal])
-def test_a_refusal_comes_in_the_first_steps(runs: Runs, row: Row, num_ranks: int) -> None:
-    runs.original(row, num_ranks)  # torch accepts the script
-    run = runs.launch(row, num_ranks)
-    assert run.status == 2 and row.refusal in run.stderr, run.stderr
-    assert len(read_result(run.directory).steps) <= 2
+REFUSED = [Cell(row, "none", row.layouts[-1], "usual") for row in ROWS if row.refusal]
+
+
+@pytest.mark.parametrize("cell", [case_of(cell, is_quick=cell.row.is_quick) for cell in REFUSED])
+def test_a_refusal_comes_in_the_first_steps(runs: Runs, cell: Cell) -> None:
+    runs.original(cell)  # torch accepts the script
+    run = runs.launch(cell)
+    assert run.status == 2 and cell.row.refusal in run.stderr, run.stderr
+    assert len(read_result(run.directory).steps) <= 2 and len(run.effects("PublishPlan")) == 1

@@ -173,46 +173,6 @@ def test_two_loaders_that_are_read_together(launch, tmp_path, fault):
     assert json.loads(run.stdout) == 2 * epoch
 
 
-EARLY = """
-import sys, torch
-from torch.nn.parallel import DistributedDataParallel
-import resilient
-
-def draw_batch():
-    return torch.randn(8, 4)
-
-@resilient.train
-def main(job):
-    torch.manual_seed(job.rank)
-    model = DistributedDataParallel(torch.nn.Linear(4, 8).to(job.device))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    ahead = resilient.State(inputs=draw_batch())
-    job.protect(model=model, optimizer=optimizer, ahead=ahead)
-    for step in range(job.step, 12):
-        for part in range(2):
-            outputs = model(ahead.inputs.to(job.device))
-            ahead.inputs = draw_batch()
-            outputs.square().mean().backward()
-        assert outputs.shape == (8, 8)
-        optimizer.step()
-        optimizer.zero_grad()
-        job.commit()
-    sys.stdout.write(f"{job.rank} {sum(p.sum().item() for p in model.parameters())}\\n")
-
-main()
-"""
-
-
-@pytest.mark.slow
-def test_a_batch_that_was_drawn_one_step_early(launch, unbroken, tmp_path):
-    (tmp_path / "early.py").write_text(EARLY)
-    job = {"script": tmp_path / "early.py", "num_ranks": 2}
-    expected = unbroken(**job)
-    run = launch("--inject=kill:rank=1,step=7", **job).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
-    assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set()
-
-
 FORKS = """
 import gc, multiprocessing, os, signal, sys, torch, resilient
 from tests.support.waiting import wait_at_gate
@@ -346,43 +306,6 @@ def test_the_preamble_sees_the_rank_that_its_process_gets(launch, unbroken, tmp_
     assert run.code == 0 and run.generations == 3, run.text()
     assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
     assert "refused" in run.stderr and "refused" not in expected.stderr, run.text()
-
-
-LOOPS = Path(__file__).with_name("loops_script.py")
-
-
-MORE_FAULTS = {
-    "two_phases": ("0@2.0",),
-    "objects_of_the_last_batch": ("2@2.after", "0@end"),
-    "breaks": ("2@0.after", "2@2.after"),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "function",
-    [
-        "code_before_the_batches",
-        "what_scripts_have",
-        "objects_of_the_last_batch",
-        "breaks",
-        "two_phases",
-        "changes_in_place",
-        "stages",
-        "skipped_warm_up",
-    ],
-)
-@pytest.mark.cpu_only
-def test_a_loop_computes_the_same_values_after_faults(launch, unbroken, function):
-    faults = ("1@1.0", "0@1.1", "1@1.2", "0@1.after", "1@1.after", *MORE_FAULTS.get(function, ()))
-    expected = unbroken(function, script=LOOPS, num_ranks=3)
-    assert "resilient:" not in expected.stderr, expected.text()
-    run = launch(script=LOOPS, arguments=(function, *faults), num_ranks=3).wait()
-    assert run.code == 0 and all((run.out / fault).exists() for fault in faults), run.text()
-    assert_same_state(run, expected)
-    assert "these values" not in run.stderr.lower(), run.text()
-    is_model_run = function == "code_before_the_batches"
-    assert ("before the batches of the epoch runs again" in run.stderr) == is_model_run, run.text()
 
 
 @pytest.mark.cpu_only

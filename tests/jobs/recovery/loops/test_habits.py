@@ -1,5 +1,7 @@
-"""What people write, beyond the ten lines of the README: it survives a fault bit for bit, or is
-refused at the start with a line that says what to do. Never anything else in silence."""
+"""What a fault does to evaluations, sections and output: how often they run, and what the job says.
+
+A habit that only has to keep its bits, or to be refused, is a row of tests/jobs/equivalence.
+"""
 
 from __future__ import annotations
 
@@ -8,40 +10,21 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.recovery.harness import assert_same_state
-from tests.support.forms import slow
 
-SCRIPT = Path(__file__).with_name("habits_script.py")
-KILL = "--inject=kill:rank=1,step=8"
+SCRIPT = Path(__file__).with_name("evaluating_script.py")
 
 
-@pytest.mark.parametrize(
-    ("habit", "exact"),
-    [
-        ("evaluated", False),
-        slow("loaded-again", False),
-        slow("new-group", False),
-        slow("new-group", True),
-        slow("copied-average", True),
-        slow("skipped", False),
-        slow("skipped", True),
-        slow("section", False),
-        slow("section", True),
-    ],
-)
-def test_it_goes_on_as_if_nothing_had_happened(launch, unbroken, habit, exact):
-    arguments = ("--habit", habit, *(["--exact"] if exact else []))
-    # Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
-    # the evaluated step 8, and neither evaluates it again.
-    kill = KILL.replace("step=8", "step=10") if habit == "evaluated" else KILL
+def test_a_committed_evaluation_is_not_made_again(launch, unbroken):
+    """Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
+    the evaluated step 8."""
     runs = [
-        unbroken(*arguments, script=SCRIPT, num_ranks=2),
-        launch(kill, script=SCRIPT, arguments=arguments, num_ranks=2).wait(),
+        unbroken(script=SCRIPT, num_ranks=2),
+        launch("--inject=kill:rank=1,step=10", script=SCRIPT, num_ranks=2).wait(),
     ]
     for run, num_generations in zip(runs, (1, 2), strict=True):
         assert run.code == 0 and run.generations == num_generations, run.text()
-        if habit == "evaluated":  # each time all of it, between the ranks
-            told = [(run.out / f"evaluated-{r}").read_text().splitlines() for r in range(2)]
-            assert told == [["4 26", "8 26", "12 26"]] * 2
+        told = [(run.out / f"evaluated-{rank}").read_text().splitlines() for rank in range(2)]
+        assert told == [["4 26", "8 26", "12 26"]] * 2  # each rank has read half of the samples
     assert_same_state(runs[1], runs[0])
 
 
@@ -51,45 +34,24 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
 
     The job has no checkpoint to return to, so rank 0 finishes the evaluation.
     """
-    arguments = ("--habit", "evaluated")
     faults = (
         "--inject=kill:rank=1,step=5",
         "--inject=kill:rank=1,step=9",
         "--memory-checkpoint-every=0",  # rank 1 would wait for rank 0 before it dies
     )
     lingers = ("--linger=4", "--linger=8")
-    run = launch(*faults, script=SCRIPT, arguments=(*arguments, *lingers), num_ranks=2).wait()
+    run = launch(*faults, script=SCRIPT, arguments=lingers, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 3, run.text()
     assert len(list(run.out.glob("lingered-*"))) == 2, run.text()
     steps = [its["plan"]["resume_point"]["step"] for its in run.effects("PublishPlan")[1:]]
     assert steps == [5, 9], run.text()
-    assert_same_state(run, unbroken(*arguments, script=SCRIPT, num_ranks=2))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("exact", [False, True])
-def test_an_evaluation_that_was_cut_short_is_made_again(launch, unbroken, exact):
-    """And what follows from it (a rate, the best result) is that of an unbroken run."""
-    arguments = ("--habit", "evaluation", *(["--exact"] if exact else []))
-    strikes = ("--strike=4", "--strike=8")
-    runs = [
-        unbroken(*arguments, script=SCRIPT, num_ranks=2),
-        launch(script=SCRIPT, arguments=(*arguments, *strikes), num_ranks=2).wait(),
-    ]
-    told = []
-    for run, num_generations in zip(runs, (1, 3), strict=True):
-        assert run.code == 0 and run.generations == num_generations, run.text()
-        lines = [(run.out / f"evaluated-{rank}").read_text().split("\n")[:-1] for rank in range(2)]
-        assert [line.split()[0] for line in lines[0]] == ["4", "8", "12"]
-        told.append(lines)
-    assert told[0] == told[1]
-    assert_same_state(runs[1], runs[0])
+    assert_same_state(run, unbroken(script=SCRIPT, num_ranks=2))
 
 
 @pytest.mark.slow
 def test_a_mistake_in_an_evaluation_ends_the_job(launch):
     """Though it comes at another step each time; and what was left out is told."""
-    run = launch(script=SCRIPT, arguments=("--habit", "broken-evaluation"), num_ranks=2).wait()
+    run = launch(script=SCRIPT, arguments=("--broken",), num_ranks=2).wait()
     assert run.code == 1, run.text()
     assert "raised AttributeError: no such metric" in run.stderr, run.text()
     assert "a fault interrupted the code after step 4" in run.stderr, run.text()
@@ -244,37 +206,3 @@ def test_a_section_of_one_rank_is_named_and_costs_no_step(launch, tmp_path):
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 0 and "continue from step 3" in run.stderr, run.text()
     assert "at different places: rank 0 at alone.py:15," in run.stderr, run.text()
-
-
-REFUSED = {
-    "forgets-everything": "comes before the loop",
-    "forgets-loader": "the batches of the training loop are not protected",
-    "forgets-optimizer": "AdamW trains protected parameters",
-    "two-tasks": "body.weight is already in a module that DistributedDataParallel has wrapped",
-    "cleared-early": "gradients were cleared between the batches of one step",
-    "trained-loss": "optimizer trains loss.temperature, which is in no DistributedDataParallel",
-    "own-generator": "the data set Data returns other values for the same index",
-    "initialised-late": "parameters were changed between job.protect() and the first batch",
-}
-
-
-@pytest.mark.parametrize(
-    ("habit", "exact", "num_workers"),
-    [
-        slow("forgets-everything", False, 0),
-        slow("forgets-loader", False, 0),
-        ("forgets-optimizer", False, 0),
-        slow("two-tasks", False, 0),
-        slow("cleared-early", False, 0),
-        ("initialised-late", False, 0),
-        slow("trained-loss", True, 0),
-        slow("own-generator", True, 0),
-        slow("own-generator", True, 2),
-    ],
-)
-def test_it_is_refused_at_the_start(launch, habit, exact, num_workers):
-    arguments = ("--habit", habit, f"--num-workers={num_workers}", *(["--exact"] if exact else []))
-    run = launch(script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-    assert run.code == 2, run.text()
-    assert run.generations == 1, run.text()
-    assert REFUSED[habit] in run.stderr, run.text()
