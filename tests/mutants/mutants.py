@@ -59,6 +59,19 @@ MUTANTS = {
         new="pass\n\n    def count_step",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
+    "a survivor offers its step without a look": Mutant(
+        "resilient/state/committed.py",
+        old="self.is_dirty = self.is_dirty or bool(self.written())",
+        new="pass",
+        killer=PROTECT + "test_what_is_held_when",
+    ),
+    "a copy is not read back": Mutant(
+        "resilient/state/places/memory_checkpoint.py",
+        old="return self._watch.written({name: copies[name] for name in names})",
+        new="return set()",
+        killer="tests/components/state/places/test_memory_checkpoint.py::"
+        "test_a_torn_copy_is_repeated_or_is_no_checkpoint[False]",
+    ),
     "the checkpoints of abandoned steps stay": Mutant(
         "resilient/state/keeping/resumption.py",
         old="checkpoints.erase_after(point.version)",

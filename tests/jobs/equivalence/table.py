@@ -5,7 +5,7 @@ A comparison of two runs of our own cannot see what both get wrong. So each row 
 
 A row is a function of `job`. It trains, and returns the objects whose final state counts. In
 converted.py, it gets the real job. In original.py, it gets a stand-in that consists of plain torch.
-The rows are in scripts.py, loop_scripts.py and framework_scripts.py. columns.py has the faults, the
+The rows are in the modules whose names end with scripts.py. columns.py has the faults, the
 layouts and the modes with which each row runs, and test_table.py says what must be equal.
 """
 
@@ -77,4 +77,5 @@ def rows_of(module: str) -> dict[str, Row]:
 
 
 def all_rows() -> dict[str, Row]:
-    return rows_of("scripts") | rows_of("loop_scripts") | rows_of("framework_scripts")
+    modules = "scripts", "loop_scripts", "write_scripts", "framework_scripts"
+    return {name: found for module in modules for name, found in rows_of(module).items()}
