@@ -48,6 +48,7 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
+from resilient.setup.first_values import FirstValues
 from resilient.state.gather import group_of, make_own_group
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
@@ -70,7 +71,7 @@ class TrainCall:
     The methods that `Job` also has are described there.
 
     Attributes:
-        before_protect: is called at the beginning of `protect`.
+        first_values: None if this process calls the train function only once.
     """
 
     is_rehearsal = False
@@ -88,7 +89,7 @@ class TrainCall:
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
         may_lack = point.is_start and point.kind is ResumeKind.DISK
         self.fills = Fills(context.fill_record, puts_off=point.step > 0 and not may_lack)
-        self.before_protect: Callable[[], None] = lambda: None
+        self.first_values: FirstValues | None = None
         self._checks: ScriptChecks | None = None
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
@@ -197,7 +198,9 @@ class TrainCall:
     def build(self, factory: Callable[[], Any]) -> Any:
         self._begin_building()
         has_mesh = self.generation_context.mesh is not None
-        result = self.context.builds.build(factory, self.device, has_mesh=has_mesh)
+        result = self.context.builds.build(
+            factory, self.device, has_mesh=has_mesh, first_values=self.first_values
+        )
         if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
             raise ConfigError(
                 "the factory of job.build() returns a DistributedDataParallel module, which "
@@ -279,8 +282,9 @@ class TrainCall:
         self._begin_building()
         self._check_protectable(objects, has_unnamed)
         self._name_back_end()
-        self.before_protect()
         objects = self._with_own_objects(adapters.declare(objects))
+        if self.first_values is not None:
+            self.first_values.end_set_up(objects)
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
         if steps.rounds is not None:

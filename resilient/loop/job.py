@@ -102,13 +102,13 @@ class Job:
         """Call `factory()`, and keep its result for the next call of the train function.
 
         After a fault, a surviving process gets the same result again. This saves the time to load a
-        pretrained model or to tokenise a data set. The random number generators continue as if
-        `factory` had run.
+        pretrained model or to tokenise a data set. The random number generators, the options, the
+        global variables and the environment continue as if `factory` had run.
 
         A module is moved to `device`, also if it is in a tuple. `factory` is called again if the
         script has changed such a module between `build` and `protect`, and always with `parallel=`
-        or FSDP2. The script must not change any other result. Such a result is made again if `rank`
-        or `world_size` has changed.
+        or FSDP2. Any other result is made again if the script has changed it, or if `rank` or
+        `world_size` has changed. So is a result whose factory changes a local object of its caller.
 
         Args:
             factory: function without arguments and without collectives. The train function must

@@ -8,6 +8,7 @@ and the leader sees the same worker as before. There are these reasons for a new
 * The second call has failed. `mlflow.start_run()` and `multiprocessing.set_start_method()`, for
   example, raise an error then.
 * The GPU is too full for the recovery, or the leader suspects the old process of a fault.
+* The last call has changed a value that cannot be set back (setup/first_values.py).
 * The worker gets another rank than its preamble has read.
 """
 

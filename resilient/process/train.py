@@ -11,19 +11,14 @@ from __future__ import annotations
 
 import argparse
 import atexit
-import builtins
-import copy
-import dataclasses
-import dis
 import functools
 import inspect
-import logging
 import os
 import re
 import sys
 import traceback
 import types
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
@@ -71,9 +66,9 @@ from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
+from resilient.setup.first_values import FirstValues
 from resilient.state.keeping.live import FIRST_STEPS
 from resilient.state.objects import fills
-from resilient.state.objects.marks import ATOMS
 from resilient.state.places import checkpoint_writer
 from resilient.state.places.arena import Arena
 from resilient.state.places.checkpoint_files import DiskRequest
@@ -88,8 +83,6 @@ from resilient.torch_private.tensors import deterministic_kernels
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
-MAX_OPTION_ITEMS = 100_000
-"""A larger container is no option, but data. `_FirstValues` does not copy it."""
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -160,13 +153,10 @@ def train(
 
             plain_job.divert(trial, lambda job: fn(job, *args, **kwargs), init_process_group)
         result = None
-        first = _FirstValues(fn, (*args, *kwargs.values()))
 
         def function(call: TrainCall) -> None:
             nonlocal result
             result = None  # free the value of an earlier call
-            first.write()
-            call.before_protect = first.restore_handlers
             call.use_diloco(diloco)
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
@@ -203,7 +193,9 @@ def train(
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
-                _run(function, init_process_group, exact, parallel)
+                arguments = inspect.signature(fn).bind(None, *args, **kwargs).arguments
+                record = functools.partial(FirstValues, fn, arguments)
+                _run(function, init_process_group, exact, parallel, record)
         except ConfigError as error:
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
@@ -219,84 +211,6 @@ def train(
     if fn.__module__ == "__main__":
         atexit.register(_warn_if_not_called, fn, calls)
     return main
-
-
-class _FirstValues:
-    """The first values of the global variables and options that a train function may change.
-
-    Each call of the function must begin with these values. Otherwise a line such as
-    `args.batch_size //= world_size` would take effect again after each fault. Options are the
-    attributes of an `argparse.Namespace` or of a dataclass.
-
-    The function may also have replaced `print`, `sys.stdout`, `sys.stderr`, the working directory
-    and the log handlers. Often only rank 0 prints, and this process can have another rank now.
-    """
-
-    def __init__(self, fn: Callable[..., Any], arguments: Iterable[Any]) -> None:
-        variables = getattr(fn, "__globals__", {})
-        instructions = dis.get_instructions(fn.__code__) if variables else ()
-        names = {its.argval for its in instructions if its.opname == "STORE_GLOBAL"}
-        given = {name: variables[name] for name in names if name in variables}
-        self._places = [(variables, _plain_values(given))]
-        for value in {id(value): value for value in (*variables.values(), *arguments)}.values():
-            is_options = isinstance(value, (argparse.Namespace, types.SimpleNamespace))
-            if is_options or (dataclasses.is_dataclass(value) and not isinstance(value, type)):
-                attributes = getattr(value, "__dict__", {})
-                self._places.append((attributes, _plain_values(attributes)))
-        self._output = builtins.print, sys.stdout, sys.stderr
-        self._directory = ""
-        with suppress(OSError):  # the directory may have been deleted
-            self._directory = os.getcwd()
-        self._log_level = logging.root.manager.disable
-        self._handlers = _log_handlers()
-        self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
-
-    def restore_handlers(self) -> None:
-        """Put back the log handlers that this call has not created again, because the code that
-        creates them runs only once in a process."""
-        new = [(pair[0], repr(pair[1])) for pair in _log_handlers() if pair not in self._handlers]
-        for logger, handler in reversed(self._removed_handlers):
-            if (logger, repr(handler)) in new:
-                new.remove((logger, repr(handler)))
-            else:
-                logger.addHandler(handler)
-        self._removed_handlers = []
-
-    def write(self) -> None:
-        """Set the variables and options to their first values."""
-        for place, values in self._places:
-            place.update(_plain_values(values))
-        builtins.print, sys.stdout, sys.stderr = self._output
-        with suppress(OSError):
-            os.chdir(self._directory)
-        logging.disable(self._log_level)
-        for logger, handler in _log_handlers():
-            if (logger, handler) not in self._handlers:
-                logger.removeHandler(handler)
-                self._removed_handlers.append((logger, handler))
-
-
-def _log_handlers() -> list[tuple[logging.Logger, logging.Handler]]:
-    """Return all log handlers, each with its logger."""
-    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
-    return [
-        (logger, handler)
-        for logger in loggers
-        if isinstance(logger, logging.Logger)
-        for handler in logger.handlers
-    ]
-
-
-def _plain_values(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values that are numbers, strings, or containers of these. Copy the containers."""
-    return {name: copy.deepcopy(value) for name, value in values.items() if _is_plain(value)}
-
-
-def _is_plain(value: Any, depth: int = 8) -> bool:
-    items = value.values() if type(value) is dict else value
-    if type(value) in (list, tuple, set, dict) and depth and len(value) <= MAX_OPTION_ITEMS:
-        return all(_is_plain(item, depth - 1) for item in items)
-    return type(value) in ATOMS
 
 
 def _exit_forked_child(error: BaseException) -> NoReturn:
@@ -391,8 +305,13 @@ def _run(
     init_process_group: bool,
     exact: bool,
     parallel: Parallel | None,
+    record: Callable[[], FirstValues] | None = None,
 ) -> None:
-    """Run the train function until the job ends, or only once if there is no agent."""
+    """Run the train function until the job ends, or only once if there is no agent.
+
+    Args:
+        record: records the values with which each call must begin.
+    """
     global _was_called
     is_ready = bool(_waited)
     client = _waited.pop() if is_ready else AgentClient.from_environment()
@@ -405,7 +324,8 @@ def _run(
         _run_alone(function, init_process_group, exact, parallel)
         return
     _was_called = True
-    worker = _Worker(client, function, init_process_group, exact, parallel)
+    first_values = record() if record and not startup.read_settings().new_processes else None
+    worker = _Worker(client, function, init_process_group, exact, parallel, first_values)
     try:
         worker.run(is_ready=is_ready)
     finally:
@@ -552,9 +472,10 @@ class _Worker:
         init_process_group: bool,
         exact: bool,
         parallel: Parallel | None,
+        first_values: FirstValues | None = None,
     ) -> None:
         self._client = client
-        self._function = function
+        self._function, self._first_values = function, first_values
         self._init_process_group = init_process_group
         settings = startup.read_settings()
         self._context = ProcessContext(
@@ -631,7 +552,7 @@ class _Worker:
             self._has_entered = self._has_called = True
             client.page.act(Activity.REHEARSING)
             state = functools.partial(_state, exact=context.exact, parallel=None)
-            self._rehearsed = rehearse(self._function, order, client.has_order, state, context)
+            self._rehearsed = rehearse(self._call, order, client.has_order, state, context)
             client.page.act(Activity.WAITING)
 
     def wait_for_start(self) -> wire.Start:
@@ -726,7 +647,7 @@ class _Worker:
             if FILLS.is_usable():
                 call.fills.begin()
             self._has_called = True
-            self._function(call)
+            self._call(call)
             call.finish()
         except BaseException as error:
             # The following lines may wait for the device. Without an abort, the device may wait for
@@ -751,10 +672,16 @@ class _Worker:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
+    def _call(self, call: TrainCall) -> None:
+        call.first_values = self._first_values
+        with self._first_values.calling() if self._first_values else nullcontext():
+            self._function(call)
+
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
         """Leave the order to a new process, unless this one may call the train function."""
         is_spent = self._has_called and (self._calls_once or adapters.need_new_process())
-        if (is_spent or self._needs_new_process(start)) and self._can_start_again:
+        is_stuck = not is_spent and not self._set_back(start)
+        if (is_spent or is_stuck or self._needs_new_process(start)) and self._can_start_again:
             arguments = self._client, self._context, start, predecessor
             self._can_start_again = new_process.start_again(*arguments, with_all=is_spent)
         # For the other reasons, the function may try it, and its error ends the job.
@@ -765,6 +692,21 @@ class _Worker:
         if self._rehearsed is not None and self._rehearsed.has_other_device(start):
             return True
         return preamble.is_stale(start) or (start.in_new_process and self._has_entered)
+
+    def _set_back(self, start: wire.Start) -> bool:
+        """Undo what the last call has changed, and return whether all of it could be undone."""
+        if self._first_values is None:
+            return True
+        path = self._first_values.set_back()
+        if self._first_values.has_set_back:
+            self._context.streams.close()  # an open source may depend on these objects
+        if path:
+            say(
+                f"rank {start.rank} needs a new process, because the train function has changed "
+                f"{path}, which cannot be set back. To avoid this delay, change it before the "
+                "train function is called, or create it there"
+            )
+        return not path
 
     def _take_rank(self, rank: int) -> None:
         if self._context.parallel is not None and self._rank not in (-1, rank):
@@ -1038,6 +980,8 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
+        if self._first_values is not None:
+            self._first_values.thaw()
         device, is_cut = self._context.device, self._context.protected.live.placement.is_cut
         free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=is_cut)
         self._client.leave()

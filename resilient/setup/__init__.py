@@ -1,1 +1,1 @@
-"""Makes a repeated set-up fast, and equal to the first one. Begin to read at build.py."""
+"""Makes a repeated set-up fast, and equal to the first one. Begin to read at first_values.py."""

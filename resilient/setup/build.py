@@ -11,8 +11,12 @@ module that has changed is built again at each call, and its state is copied fro
 The module keeps its parameters, but its train/eval mode and `requires_grad` are reset to what the
 factory has set. The fault may have interrupted an evaluation, for example.
 
-Other results, such as data sets, cannot be compared. They may be the share of one rank, so they are
-kept only as long as the process has the same place in the job.
+Other results, such as data sets, may be the share of one rank. So they are kept only as long as the
+process has the same place in the job.
+
+A factory may also change options, global variables or the environment. Each call of the train
+function begins with the first values of these, so the changes are repeated (first_values.py). If
+that is not possible, or if the script has changed the result, the factory is called again.
 """
 
 from __future__ import annotations
@@ -27,9 +31,11 @@ from torch.optim import Optimizer
 
 from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError
+from resilient.setup.first_values import Effects, FirstValues
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.fills import pending_writes
 from resilient.state.small.rng import Generators, RandomState
+from resilient.stderr import say
 
 Key = tuple[str, int]
 
@@ -41,6 +47,7 @@ class _Built(NamedTuple):
         num_calls: the number of calls of `job.build` so far, with those of the factory itself.
         before, after: the random number generators around the call of the factory.
         training, trained: the train/eval modes and `requires_grad` that the factory has set.
+        effects: None if this process calls the train function only once.
     """
 
     result: Any
@@ -49,6 +56,12 @@ class _Built(NamedTuple):
     after: Generators
     training: list[tuple[nn.Module, bool]]
     trained: list[tuple[nn.Parameter, bool]]
+    effects: Effects | None
+
+    @property
+    def fits_any_place(self) -> bool:
+        """Whether the result is a module, and no option may have got a value from the rank."""
+        return isinstance(self.result, nn.Module) and not (self.effects and self.effects.writes)
 
 
 class BuildCache:
@@ -73,13 +86,17 @@ class BuildCache:
         self._built = {
             key: built
             for key, built in self._built.items()
-            if key not in self._watched
-            and (place == self._place or isinstance(built.result, nn.Module))
+            if key not in self._watched and (place == self._place or built.fits_any_place)
         }
         self._watched, self._place = {}, place
 
     def build(
-        self, factory: Callable[[], Any], device: torch.device, *, has_mesh: bool = False
+        self,
+        factory: Callable[[], Any],
+        device: torch.device,
+        *,
+        has_mesh: bool = False,
+        first_values: FirstValues | None = None,
     ) -> Any:
         """Return the result from the last call of the train function, or else a new one.
 
@@ -87,8 +104,8 @@ class BuildCache:
         """
         key, random = (name_of(factory), self._num_calls), RandomState()
         self._num_calls += 1
-        built, before = self._built.get(key), random.read()
-        if built is not None and all(its.device.type == device.type for its, _ in built.trained):
+        before = random.read()
+        if (built := self._reuse(key, device)) is not None:
             for part, is_training in built.training:
                 part.training = is_training
             for param, is_trained in built.trained:
@@ -97,7 +114,7 @@ class BuildCache:
             random.write(Generators(*(new if now == old else b"" for now, old, new in states)))
             self._num_calls = built.num_calls
             return built.result
-        result = factory()
+        result, effects = first_values.run_factory(factory) if first_values else (factory(), None)
         _check(result)
         modules = modules_in(result)
         for module in modules:
@@ -109,14 +126,28 @@ class BuildCache:
                 (param, param.requires_grad) for its in modules for param in its.parameters()
             ]
             self._built[key] = _Built(
-                result, self._num_calls, before, random.read(), training, trained
+                result, self._num_calls, before, random.read(), training, trained, effects
             )
             if modules:
                 self._watched[key] = self._fingerprint(key)
         return result
 
+    def _reuse(self, key: Key, device: torch.device) -> _Built | None:
+        """Repeat the effects of a factory and return its result, unless it has to run again."""
+        built = self._built.get(key)
+        if built is None or any(param.device.type != device.type for param, _ in built.trained):
+            return None
+        if built.effects is not None and (reason := built.effects.repeat()):
+            say(f"job.build() calls {key[0]} again, because {reason}")
+            del self._built[key]
+            return None
+        return built
+
     def forget_changed(self) -> None:
-        """Forget the modules that have changed since they were built."""
+        """Forget the modules that have changed since they were built. This ends the set-up."""
+        for built in self._built.values():
+            if built.effects is not None:
+                built.effects.made.end_set_up()
         for key, seen in self._watched.items():
             if self._fingerprint(key) != seen:
                 self._changing.add(key)

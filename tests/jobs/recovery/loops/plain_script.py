@@ -1,7 +1,8 @@
 """A script without a loader, with frequent habits that a second call of its function must survive.
 
 It reads its rank before the train function, divides options and a global number by the number of
-ranks, makes random data in the function, and carries numbers and weights from step to step.
+ranks, makes random data in a factory that changes an option, sets a variable that it has read, and
+carries numbers and weights from step to step.
 """
 
 import argparse
@@ -25,10 +26,17 @@ progress = Progress()
 parser = argparse.ArgumentParser()
 parser.add_argument("--out")
 parser.add_argument("--batch-size", type=int, default=16)
+parser.add_argument("--scale", type=float, default=1.0)
 args = parser.parse_args()
 is_first = int(os.environ["RANK"]) == 0
 num_microbatches = 4
+offset = torch.zeros(1)
 torch.manual_seed(int(os.environ["RANK"]))
+
+
+def load_data():
+    args.scale *= 2
+    return torch.randn(64, 4)
 
 
 @resilient.train
@@ -36,7 +44,10 @@ def main(job):
     global num_microbatches
     num_microbatches //= job.world_size
     args.batch_size = args.batch_size // job.world_size
-    data = torch.randn(64, 4)
+    data = job.build(load_data) * args.scale + offset + len(os.environ.get("PLAIN_SEED", ""))
+    os.environ["PLAIN_SEED"] = "3"
+    if job.step == 7:  # only a new process can undo this
+        offset.add_(1)
     model = DDP(torch.nn.Linear(4, 8))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     stats = resilient.State(best=9e9, total=0.0, weights=None)

@@ -255,9 +255,11 @@ def test_a_second_call_finds_what_the_first_one_found(launch, unbroken):
     """Options, global numbers and random numbers are not those that the first call has left."""
     script = Path(__file__).with_name("plain_script.py")
     expected = unbroken(script=script, num_ranks=2)
-    run = launch("--inject=kill:rank=1,step=7", script=script, num_ranks=2).wait()
+    faults = "--inject=kill:rank=1,step=7", "--inject=kill:rank=1,step=9"
+    run = launch(*faults, script=script, num_ranks=2).wait()
     assert "without protection" not in expected.stderr
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 3, run.text()
+    assert run.stderr.count("needs a new process") == run.stderr.count("changed offset") == 1
     assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
     assert run.stderr.count("reads RANK before the train function") <= 1, run.text()
 

@@ -1,0 +1,308 @@
+"""A second call of the train function finds what the first one has found, or names an obstacle.
+
+Each case is a whole script with `main(build)`. The right result is that of its first call, which
+runs without any help. All cases run in this process, and each leaves its switches as they were.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import os
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from textwrap import dedent, indent
+from typing import Any
+
+import pytest
+import torch
+
+from resilient.setup import holders
+from resilient.setup.build import BuildCache
+from resilient.setup.first_values import FirstValues
+
+IMPORTS = """
+import argparse, collections, dataclasses, functools, gc, os, random, sys, threading
+import numpy, torch
+"""
+
+
+class Process:
+    """A script whose preamble has run."""
+
+    def __init__(self, folder: Path, preamble: str, body: str) -> None:
+        text = f"{IMPORTS}\n{dedent(preamble)}\ndef main(build):\n{indent(dedent(body), '    ')}\n"
+        (folder / "case_script.py").write_text(text)
+        importlib.invalidate_caches()
+        self.script = importlib.import_module("case_script")
+        self.first, self.cache = FirstValues(self.script.main, {}), BuildCache()
+        self.num_factories = 0
+
+    def call(self, place: int = 0) -> Any:
+        self.cache.begin_generation(place)
+        with self.first.calling():
+            result = self.script.main(self._build)
+        self.cache.forget_changed()
+        return result
+
+    def _build(self, factory: Callable[[], Any]) -> Any:
+        known = [built.result for built in self.cache._built.values()]
+        result = self.cache.build(factory, torch.device("cpu"), first_values=self.first)
+        self.num_factories += not any(result is old for old in known)
+        return result
+
+
+Start = Callable[[str, str], Process]
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    (tmp_path / "site-packages").mkdir()
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
+    monkeypatch.setattr("resilient.imports.script_packages", set())
+    started: list[Process] = []
+
+    def start(preamble: str, body: str) -> Process:
+        started.append(Process(tmp_path, preamble, body))
+        return started[-1]
+
+    yield start
+    for process in started:
+        process.first.set_back()
+    os.environ.pop("CASE_IMPORTED", None)
+    for name in [name for name in sys.modules if name.startswith("case_")]:
+        del sys.modules[name]
+
+
+def switch(read: str, change: str) -> tuple[str, str]:
+    return "", f"found = {read}\n{change}\nassert {read} != found\nreturn found"
+
+
+PRECISIONS = "torch.backends.cuda.matmul.fp32_precision, torch.backends.cudnn.conv.fp32_precision"
+
+SET_BACK = {
+    "a new variable": switch("os.getenv('CASE')", "os.environ['CASE'] = '1'"),
+    "a changed variable": switch("os.getenv('PATH')", "os.environ['PATH'] += ':/case'"),
+    "a removed variable": switch("os.getenv('PATH')", "del os.environ['PATH']"),
+    "arguments": switch("list(sys.argv)", "sys.argv.append('--fast')"),
+    "directory": switch("os.getcwd()", "os.chdir('/')"),
+    "collector": switch(
+        "(gc.isenabled(), gc.get_threshold())", "gc.disable(); gc.set_threshold(9)"
+    ),
+    "default type": switch("torch.ones(1).dtype", "torch.set_default_dtype(torch.float64)"),
+    "default device": switch("torch.ones(1).device", "torch.set_default_device('meta')"),
+    "grad mode": switch("torch.is_grad_enabled()", "torch.set_grad_enabled(False)"),
+    "autocast": switch("torch.is_autocast_enabled('cpu')", "torch.autocast('cpu').__enter__()"),
+    "old precision": switch(f"({PRECISIONS})", "torch.set_float32_matmul_precision('medium')"),
+    "new precision": switch(f"({PRECISIONS})", "torch.backends.fp32_precision = 'tf32'"),
+    "tf32": switch(f"({PRECISIONS})", "torch.backends.cudnn.allow_tf32 = False"),
+    "deterministic": switch(
+        "torch.are_deterministic_algorithms_enabled()", "torch.set_deterministic_debug_mode(2)"
+    ),
+    "nested options": (
+        "args = argparse.Namespace(log=sys.stdin, optim=argparse.Namespace(lr=numpy.float32(1)))",
+        "args.optim.lr *= 2; args.new = getattr(args, 'new', 0) + 1\n"
+        "return args.optim.lr, args.new",
+    ),
+    "a deep container with an alias": (
+        "sizes = deep = [8]\nfor _ in range(2000): deep = {'next': (deep,)}\nsizes = None",
+        "last = deep\nwhile type(last) is dict: last = last['next'][0]\n"
+        "last.append(last[-1] * 2); return list(last)",
+    ),
+    "other containers": (
+        "order, seen, last = collections.OrderedDict(a=1, b=2), {1}, collections.deque([1])",
+        "found = repr((order, seen, last)); order.move_to_end('a'); seen.add(2); last.pop()\n"
+        "return found",
+    ),
+    "a class as options": ("class CFG: size = 8", "CFG.size //= 2; return CFG.size"),
+    "slots": (
+        "@dataclasses.dataclass(slots=True)\nclass Options: size: int = 8\noptions = Options()",
+        "options.size //= 2; return options.size",
+    ),
+    "a helper's global": (
+        "count = 0\ndef draw():\n    global count; count += 1; return count",
+        "return draw()",
+    ),
+    "a closure": (
+        "def make(count=0):\n    def draw():\n        nonlocal count; count += 1; return count\n"
+        "    return draw\ndraw = make()",
+        "return draw()",
+    ),
+    "a cached function": (
+        "@functools.cache\ndef options(): return {'size': 8}",
+        "options()['size'] //= 2; return options()['size']",
+    ),
+    "generators": (
+        "a, b, c = random.Random(0), numpy.random.default_rng(0), torch.Generator()\n"
+        "d = numpy.random.RandomState(0)",
+        "return a.random(), b.random(), torch.rand(1, generator=c).item(), d.rand()",
+    ),
+    "shuffled data": (
+        "files = [(str(index), index) for index in range(200_000)]",
+        "random.Random(0).shuffle(files); return files[:3]",
+    ),
+    "a new array": ("scale = numpy.ones(3)", "global scale; scale = scale * 2; return scale.sum()"),
+}
+
+
+@pytest.mark.parametrize("name", SET_BACK)
+def test_each_call_finds_the_same(start: Start, name: str, capfd: pytest.CaptureFixture) -> None:
+    process = start(*SET_BACK[name])
+    expected = process.call()
+    for _ in range(2):
+        assert process.first.set_back() == ""
+        assert process.call() == expected
+    assert not capfd.readouterr().err
+
+
+STUCK = {  # the path that is named, the preamble and the train function
+    "data": ("data = numpy.ones((1000, 1000))", "data[999, 1] = 0"),
+    "args.weights": (
+        "args = argparse.Namespace(weights=torch.ones(9999))",
+        "args.weights.data[7] = 0",
+    ),
+    "log.count": (
+        "class Log: pass\nlog = Log(); log.count, log.parts = 0, [threading.Lock()]",
+        "log.count += 1",
+    ),
+    "rows[0]": (
+        "rows = [{'text': 'a'} for _ in range(5000)]",
+        "for row in rows: row['text'] += '!'",
+    ),
+    "net": ("net = torch.nn.Linear(1, 1)", "net.register_forward_hook(print)"),
+    "case_library.size": ("import case_library", "case_library.size //= 2"),
+    "os.environ.CASE_IMPORTED": ("", "os.environ['CASE_IMPORTED'] = '0'; import case_library"),
+}
+LIBRARY = "import os; size = 8; os.environ['CASE_IMPORTED'] = '1'"
+
+
+@pytest.mark.parametrize("path", STUCK)
+def test_what_cannot_be_set_back_is_named(start: Start, tmp_path: Path, path: str) -> None:
+    (tmp_path / "site-packages/case_library.py").write_text(LIBRARY)
+    process = start(*STUCK[path])
+    process.first.end_set_up({})
+    process.call()
+    assert process.first.set_back() == path
+
+
+def test_beyond_the_limits_a_sample_is_watched(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(holders, "MAX_READ_BYTES", 0)
+    monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 0)
+    data = {"numpy.ones(999)": "data *= 2", "torch.ones(999)": "data[5] = 2"}
+    for value, change in (data | {"list(range(999))": "data.reverse()"}).items():
+        process = start(f"data = {value}", f"global data; {change}")
+        process.call()
+        assert process.first.set_back() == "data"
+        del sys.modules["case_script"]
+
+
+def test_what_is_protected_costs_no_process(start: Start, capfd: pytest.CaptureFixture) -> None:
+    process = start("average, losses = torch.zeros(3), []", "average.add_(1); losses.append(1)")
+    process.first.end_set_up({"all": {"a": process.script.average, "b": process.script.losses}})
+    process.call()
+    assert process.first.set_back() == "" and not capfd.readouterr().err
+    assert process.script.average.sum() == 3, "the state is not touched"
+
+
+@pytest.mark.parametrize("is_in_set_up", [False, True])
+def test_an_object_of_a_library_may_change_by_use_in_the_loop(start: Start, is_in_set_up: bool):
+    process = start("event = threading.Event()", "event.set()")
+    actions = process.call, lambda: process.first.end_set_up({})
+    for action in actions if is_in_set_up else reversed(actions):
+        action()
+    assert process.first.set_back() == ("event._flag" if is_in_set_up else "")
+
+
+def test_a_collector_stays_and_is_named_once(start: Start, capfd: pytest.CaptureFixture) -> None:
+    process = start("losses = []", "losses.append(1); return len(losses)")
+    assert [(process.first.set_back(), process.call()) for _ in range(3)][-1] == ("", 3)
+    assert capfd.readouterr().err.count("losses still has what the last call") == 1
+
+
+def test_what_an_import_has_changed_stays(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "site-packages/case_library.py").write_text(LIBRARY)
+    (tmp_path / "case_models.py").write_text("import case_script; case_script.NETS['b'] = size = 8")
+    process = start(
+        "NETS = {'a': 1}",
+        "import case_library, case_models; case_models.size //= 2\n"
+        "return os.getenv('CASE_IMPORTED'), dict(NETS), case_models.size",
+    )
+    for _ in range(2):
+        assert process.first.set_back() == ""
+        assert process.call() == ("1", {"a": 1, "b": 8}, 4)
+
+
+def test_a_frozen_collector_frees_the_last_call(start: Start) -> None:
+    process = start("", "net = torch.nn.Identity(); net.me = [net]; gc.freeze(); return net")
+    net = weakref.ref(process.call())
+    process.first.set_back()
+    gc.collect()
+    assert net() is None
+
+
+OPTIONS = "args = argparse.Namespace(scale=1, names=['a'])"
+FACTORIES = {  # the train function, and why its factory runs again
+    "options, variables and switches": (
+        """
+        def load():
+            global size
+            args.scale *= 5; args.names.append('b'); size = 7; os.environ['CASE'] = '1'
+            torch.set_default_dtype(torch.float64)
+            return [1]
+        global size
+        build(load); size += 1
+        return args.scale, list(args.names), size, os.getenv('CASE'), torch.get_default_dtype()
+        """,
+        "",
+    ),
+    "options of the call": (
+        "own = {'size': 1}; build(lambda: [own.update(size=2)]); return own['size']",
+        "it changes own",
+    ),
+    "a global of the call": (
+        "global own; own = {'size': 1}; build(lambda: [own.update(size=2)]); return own['size']",
+        "it changes own",
+    ),
+    "a changed result": (
+        "data = build(lambda: torch.ones(3)); data /= 2; return data.sum().item()",
+        "the script has changed result",
+    ),
+    "a changed effect": (
+        "build(lambda: [setattr(args, 'words', {})]); args.words[len(args.words)] = 1\n"
+        "return len(args.words)",
+        "the script has changed args.words",
+    ),
+    "a hook": (
+        "net = build(torch.nn.Identity); net.register_forward_hook(lambda *a: 2 * a[2])\n"
+        "return net(1)",
+        "the script has changed result",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FACTORIES)
+def test_a_factory_has_its_effects_in_each_call(
+    start: Start, name: str, capfd: pytest.CaptureFixture
+) -> None:
+    body, reason = FACTORIES[name]
+    process = start(OPTIONS, body)
+    expected = process.call()
+    for _ in range(2):
+        assert process.first.set_back() == ""
+        assert process.call() == expected
+    assert process.num_factories == (3 if reason else 1)
+    assert capfd.readouterr().err.count(f"again, because {reason}") == (2 if reason else 0)
+
+
+def test_a_module_with_effects_is_built_again_for_another_rank(start: Start) -> None:
+    process = start(OPTIONS, "build(lambda: setattr(args, 'scale', 2) or torch.nn.Identity())")
+    for place in (0, 0, 1):
+        process.first.set_back()
+        process.call(place)
+    assert process.num_factories == 2
