@@ -63,6 +63,7 @@ nav:
       - One batch: internals/batch.md
       - One tensor: internals/tensor.md
       - One SIGKILL: internals/sigkill.md
+      - Patches: internals/patches.md
       - Simulator: internals/simulator.md
       - Back ends of NCCL: internals/nccl.md
       - GPU emulator: internals/emulator.md

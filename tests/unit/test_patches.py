@@ -1,11 +1,14 @@
-"""Our patches and those of other libraries leave each other alone."""
+"""Our patches and those of other libraries leave each other alone, and a page lists all of ours."""
 
 from __future__ import annotations
 
+import ast
+import re
 import traceback
 import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,6 +16,7 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient.patches import patch
+from tests.jobs.recovery.setup.patches_page import OTHER_INTERVENTIONS, ROOT, listed
 
 
 def adding(word: str) -> Callable[[Any], Any]:
@@ -75,3 +79,43 @@ def test_an_ended_patch_leaves_nothing_behind() -> None:
 def test_a_missing_name_is_refused() -> None:
     with pytest.raises(ConfigError, match=r"^weakref\._gone does not exist"):
         patch(weakref, "_gone", adding("ours"))
+
+
+# ---------------------------------------------------------------- docs/internals/patches.md
+
+INTERVENTIONS = re.compile(
+    r"register_at_fork|register_(module|optimizer)_\w+_hook|signal|set_wakeup_fd|mallopt|Library"
+    r"|set_code_exec_strategy|_push_on_torch_function_stack|settrace|setprofile|addaudithook"
+)
+
+
+def modules_of_a_rank() -> dict[str, Path]:
+    package = ROOT / "resilient"
+    found = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
+    return found | {"zygote/bootstrap.py": ROOT / "launcher/resilient_run/zygote/bootstrap.py"}
+
+
+def calls_in(text: str) -> list[ast.Call]:
+    is_worth_parsing = "patch(" in text or INTERVENTIONS.search(text)
+    nodes = ast.walk(ast.parse(text)) if is_worth_parsing else ()
+    return [node for node in nodes if isinstance(node, ast.Call)]
+
+
+def test_the_page_lists_each_patch_and_each_other_intervention() -> None:
+    """If a variable names the attribute, only a real job can show that none is missing."""
+    rows, modules = listed(), modules_of_a_rank()
+    assert len(rows) > 100 and {row.module for row in rows} <= modules.keys()
+    for module, path in modules.items():
+        calls = calls_in(text := path.read_text())
+        own = [row for row in rows if row.module == module]
+        others = {row.name for row in own if row.section == OTHER_INTERVENTIONS}
+        attributes = {row.name.split(".")[-1] for row in own if row.section != OTHER_INTERVENTIONS}
+        names = [call.args[1] for call in calls if ast.unparse(call.func) == "patch"]
+        constant = {name.value for name in names if isinstance(name, ast.Constant)}
+        has_variables = not all(isinstance(name, ast.Constant) for name in names)
+        assert constant <= attributes, f"the page lacks a patch of {module}"
+        assert has_variables == bool(attributes - constant), f"the rows of {module} are wrong"
+        called = {ast.unparse(call.func).split(".")[-1] for call in calls}
+        made = set(filter(INTERVENTIONS.fullmatch, called))
+        assert made == set(filter(INTERVENTIONS.fullmatch, others)), module
+        assert all(name in text for name in others), module

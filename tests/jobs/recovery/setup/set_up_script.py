@@ -22,6 +22,7 @@ import resilient
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.fills import pending_writes
 from resilient.torch_private.tensors import local_tensor
+from tests.jobs.recovery.setup.patches_page import replaced
 
 WIDTH = 512  # a weight has 1 MiB
 
@@ -66,6 +67,8 @@ def main(job: resilient.Job, out: Path, words: list[str]) -> None:
             (model(x)[:, :WIDTH] - teacher(x) - first(x) + noise).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
+            if (job.generation, job.rank, job.step) == (0, 1, 3) and "patches" in words:
+                (out / "patches.json").write_text(json.dumps([job.device.type, replaced()]))
     (out / f"final-{job.rank}").write_text(str(checksums_of(dict(net.named_parameters()))))
 
 

@@ -10,6 +10,7 @@ import pytest
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.jobs.launcher.harness import Launcher
+from tests.jobs.recovery.setup.patches_page import assert_listed
 from tests.support.forms import gpu_sample
 from tests.support.references import References
 
@@ -21,8 +22,8 @@ PUT_OFF, FILLED = [True, False, True], [False] * 3  # the script reads the secon
 
 CASES = {  # the words for the script, the faults, and the last call of ranks 0 and 1
     "ddp": ([], [KILL], PUT_OFF, PUT_OFF),
-    "on device": (["on device"], [KILL], PUT_OFF, PUT_OFF),
-    "fsdp": (["fsdp"], [KILL], PUT_OFF, PUT_OFF),
+    "on device": (["on device", "patches"], [KILL], PUT_OFF, PUT_OFF),
+    "fsdp": (["fsdp", "patches"], [KILL], PUT_OFF, PUT_OFF),
     "build": (["build"], [KILL], [True] * 3, FILLED),
     "a seed for each rank": (["seeds"], [KILL], FILLED, PUT_OFF),
     "a copy after DDP": (["seeds", "late copy", "on all ranks"], [KILL], FILLED, FILLED),
@@ -57,6 +58,9 @@ def test_a_recovery_puts_fills_off(
     unbroken = references((SCRIPT, words), lambda out: run(out, []))
     for final in ("final-0", "final-1"):
         assert (tmp_path / final).read_text() == (unbroken / final).read_text()
+    if "patches" in words:
+        device, patches = json.loads((unbroken / "patches.json").read_text())
+        assert_listed(patches, on_gpus=device != "cpu")
     calls = list(map(json.loads, (tmp_path / "calls.jsonl").read_text().splitlines()))
     by_rank = [[call for call in calls if call["rank"] == rank] for rank in range(2)]
     assert [its[-1]["pending"] for its in by_rank] == pending
