@@ -332,6 +332,7 @@ class TrainCall:
         steps.between_steps.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)
         steps.begin(step)
+        steps.sections.name_ranks_behind()
         if not self.is_rehearsal:
             self.anomalies.attach(objects)
         self.result.watch_loads()

@@ -517,6 +517,8 @@ class _GeneratorState:
 
 def _holder_of_generator(path: str, generator: Any) -> Holder:
     def read() -> Content:
+        compared: Any
+        state: Any
         if isinstance(generator, random.Random):
             compared = state = generator.getstate()
         elif isinstance(generator, torch.Generator):

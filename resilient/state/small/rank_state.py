@@ -694,6 +694,11 @@ class RankState:
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
 
+    @property
+    def was_behind(self) -> bool:
+        """Whether this rank has not completed the step that `restore` has given it."""
+        return self._restored.own is not None and not self._restored.own.is_complete
+
     def _lacking_in(self, values: Values) -> Values:
         """Return a mark for each field of the objects that only some ranks have, and of which these
         values have nothing. Such an object begins again."""

@@ -398,6 +398,7 @@ def test_a_sum_that_lacks_a_step_is_named(launch, shared_script, unbroken, step)
     differs = set(run.stdout.splitlines()) != set(expected.stdout.splitlines())
     named = re.findall("lack the end of this step: (.*)", run.stderr)
     assert named == ["stats.total"] * differs, run.text()
+    assert run.stderr.count("so rank 1 did not run the rest of this step") == differs, run.text()
     assert not differs or step in (2, 5), "the first step and the last one of an epoch are safe"
 
 
