@@ -10,6 +10,7 @@ Only what can be set back as a whole is set back. The following holders are only
 * **Arrays and tensors.** Their memory may be shared with the trained state, and may be large.
 * **An object with a part that Python cannot see,** such as a file, a thread or the tables of a
   tokenizer, and all that is in it. Half of such an object would not fit to its other half.
+* **Iterators.** Nothing can move them back.
 * **The submodules and hooks of an `nn.Module`.** Its tensors are the business of `job.protect`.
 * **The public values of a library's module or class** that the script has a name for.
 * **Data:** some elements of each long container.
@@ -24,6 +25,8 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import functools
+import gc
+import io
 import itertools
 import json
 import logging
@@ -41,7 +44,9 @@ from dataclasses import dataclass, field
 from types import (
     BuiltinFunctionType,
     CellType,
+    FrameType,
     FunctionType,
+    GeneratorType,
     MemberDescriptorType,
     MethodType,
     ModuleType,
@@ -256,7 +261,7 @@ class HolderTable:
         if issubclass(kind, (Optimizer, logging.Logger)) or (is_own and not is_state):
             return _Opened("code")
         if issubclass(kind, _OF_THREADS) or _has_hidden_state(kind):
-            return _Opened("code" if callable(value) else "hidden")
+            return _open_hidden(path, value)
         length = base.__len__(value) if (base := _base_of(value)) else 0
         is_whole = length <= max(self._num_uncopied, NUM_SAMPLED)
         self._num_uncopied -= length * is_whole
@@ -402,6 +407,20 @@ def _has_hidden_state(kind: type) -> bool:
     bases = [vars(base) for base in kind.__mro__ if base not in _TRANSPARENT]
     is_native = any(type(names.get("__new__")) is BuiltinFunctionType for names in bases)
     return is_native or not (kind.__dictoffset__ or any("__slots__" in names for names in bases))
+
+
+def _open_hidden(path: str, value: Any) -> _Opened:
+    """Open an object whose state Python cannot see. An iterator still shows that it has moved."""
+
+    def read() -> Content:
+        count = repr(value) if type(value) is itertools.count else operator.length_hint(value)
+        line = value.gi_frame and value.gi_frame.f_lasti if type(value) is GeneratorType else None
+        variables = [part for part in gc.get_referents(value) if type(part) is not FrameType]
+        return {"": (count, line, *variables)}
+
+    if hasattr(type(value), "__next__") and not issubclass(type(value), io.IOBase):
+        return _Opened("hidden", [Holder(path, read, None)])
+    return _Opened("code" if callable(value) else "hidden")
 
 
 def _base_of(value: Any) -> Any:

@@ -24,7 +24,7 @@ from resilient.setup.build import BuildCache
 from resilient.setup.first_values import FirstValues
 
 IMPORTS = """
-import argparse, collections, dataclasses, functools, gc, os, random, sys, threading
+import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
 import numpy, torch
 """
 
@@ -145,6 +145,7 @@ SET_BACK = {
         "files = [(str(index), index) for index in range(200_000)]",
         "random.Random(0).shuffle(files); return files[:3]",
     ),
+    "an unused generator": ("numbers = (number for number in range(9)); next(numbers)", "return 1"),
     "a new array": ("scale = numpy.ones(3)", "global scale; scale = scale * 2; return scale.sum()"),
 }
 
@@ -173,6 +174,9 @@ STUCK = {  # the path that is named, the preamble and the train function
         "rows = [{'text': 'a'} for _ in range(5000)]",
         "for row in rows: row['text'] += '!'",
     ),
+    "seeds": ("seeds = itertools.count()", "next(seeds)"),
+    "files": ("files = iter('abc')", "next(files)"),
+    "numbers": ("numbers = (number for number in range(9)); next(numbers)", "next(numbers)"),
     "net": ("net = torch.nn.Linear(1, 1)", "net.register_forward_hook(print)"),
     "case_library.size": ("import case_library", "case_library.size //= 2"),
     "os.environ.CASE_IMPORTED": ("", "os.environ['CASE_IMPORTED'] = '0'; import case_library"),
