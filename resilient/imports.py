@@ -47,6 +47,8 @@ _LIBRARIES = (
 script_packages = {"__main__"}
 """The packages of the main module and of the train function."""
 
+_last_before_script = ""
+"""The newest module that this process had before the script."""
 _last_reported = ""
 """The newest module that `report` need not name."""
 _environment: dict[str, str] = {}
@@ -158,8 +160,14 @@ with_group_functions = ModulesWith("init_process_group", "destroy_process_group"
 
 def begin_script() -> None:
     """Remember the modules and the environment that this process had before the script."""
-    global _last_reported, _environment
-    _last_reported, _environment = _newest_module(), dict(os.environ)
+    global _last_before_script, _last_reported, _environment
+    _last_before_script = _last_reported = _newest_module()
+    _environment = dict(os.environ)
+
+
+def since_script_began() -> list[str]:
+    """Return the main module, and the modules that were imported since `begin_script`."""
+    return ["__main__", *_imported_after(_last_before_script)]
 
 
 def report() -> tuple[tuple[str, ...], dict[str, str]]:

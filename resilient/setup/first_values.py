@@ -286,8 +286,8 @@ class FirstValues:
             first: further variables, whose paths need no name of a module.
         """
         found = [("", variables) for variables in first] + [
-            (name, getattr(module, "__dict__", {}))
-            for name, module in list(sys.modules.items())
+            (name, getattr(sys.modules.get(name), "__dict__", {}))
+            for name in imports.since_script_began()
             if self._is_script(name)
         ]
         roots = []
