@@ -55,8 +55,8 @@ MUTANTS = {
     ),
     "a step does not mark the state as changed": Mutant(
         "resilient/state/keeping/live.py",
-        old="committed.is_dirty = True\n\n    def count_step",
-        new="pass\n\n    def count_step",
+        old="committed.is_dirty = True\n\n    def _looks_for",
+        new="pass\n\n    def _looks_for",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
     ),
     "a survivor offers its step without a look": Mutant(

@@ -36,7 +36,7 @@ from resilient.state.small.rank_state import StateDigest
 from resilient.state.snapshot import StateSnapshot
 
 
-class _Report(NamedTuple):
+class _DigestReport(NamedTuple):
     """What a rank tells the others after a restore.
 
     Attributes:
@@ -96,8 +96,8 @@ class Replicas:
         is_restored = point.step > 0 and point.kind is not ResumeKind.INITIAL
         own = live.rank_state.restored_digests() if is_restored else []
         is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
-        data = encode(_Report(self.suspect_step, is_live, live.placement.shard, own))
-        reports = [decode(other, _Report) for other in set(gather(data, group))]
+        data = encode(_DigestReport(self.suspect_step, is_live, live.placement.shard, own))
+        reports = [decode(other, _DigestReport) for other in set(gather(data, group))]
         self.suspect_step = max(report.suspect_step for report in reports)
         by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
         for report in reports:
