@@ -1,8 +1,9 @@
 """GPU memory that lives for as long as any process has a file descriptor or a mapping of it.
 
-Torch cannot allocate such memory, so this module calls the CUDA driver. It needs no torch. The
-source is the chapter "Virtual Memory Management" of NVIDIA's "CUDA Driver API". The calls raise
-OSError if the driver is missing or refuses. A `gpu` is the index of a visible device.
+Torch has no functions to export or map such memory, so this module calls the CUDA driver. It needs
+no torch. The source is the chapter "Virtual Memory Management" of NVIDIA's "CUDA Driver API". The
+calls raise OSError if the driver is missing or refuses. A `gpu` is the index of a visible device. A
+*page* is one allocation of the driver, which is mapped as a whole.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
+from collections.abc import Iterable
 from contextlib import ExitStack
 from ctypes import byref, c_int, c_size_t, c_uint64, c_void_p
 from typing import Any
@@ -53,9 +55,24 @@ def page_bytes(gpu: int) -> int:
 
 
 def allocate(gpu: int, num_bytes: int) -> int:
-    """Return the file descriptor of new memory."""
+    """Return the address of a new page."""
+    call("cuMemCreate", byref(handle := c_uint64()), c_size_t(num_bytes), _properties(gpu), _NONE)
+    return _map([handle], gpu, num_bytes, 1)
+
+
+def page_of(address: int) -> tuple[int, int]:
+    """Return the address and the size of the page that contains an address."""
+    start, size = c_uint64(), c_size_t()
+    call("cuMemGetAddressRange_v2", byref(start), byref(size), c_uint64(address))
+    return start.value, size.value
+
+
+def export(address: int, num_bytes: int) -> int:
+    """Return a file descriptor of the page with this address and this size."""
+    if page_of(address) != (address, num_bytes):
+        raise OSError("its pages have different sizes")
     handle, fd = c_uint64(), c_int()
-    call("cuMemCreate", byref(handle), c_size_t(num_bytes), _properties(gpu), _NONE)
+    call("cuMemRetainAllocationHandle", byref(handle), c_void_p(address))
     try:
         call("cuMemExportToShareableHandle", byref(fd), handle, _FILE_DESCRIPTOR, _NONE)
     finally:
@@ -64,23 +81,42 @@ def allocate(gpu: int, num_bytes: int) -> int:
     return fd.value
 
 
-def map_memory(fd: int, gpu: int, num_bytes: int) -> int:
-    """Return an address at which a GPU can read and write the memory of a file descriptor."""
-    handle, address, size = c_uint64(), c_uint64(), c_size_t(num_bytes)
+def map_pages(fds: Iterable[int], gpu: int, num_bytes: int, num_pages: int) -> int:
+    """Return an address at which a GPU finds these pages in a row. This closes the descriptors.
+
+    Args:
+        num_bytes: the size of each page.
+    """
+    return _map(map(_import, fds), gpu, num_bytes, num_pages)
+
+
+def _import(fd: int) -> c_uint64:
+    handle = c_uint64()
+    try:
+        call("cuMemImportFromShareableHandle", byref(handle), c_void_p(fd), _FILE_DESCRIPTOR)
+    finally:
+        os.close(fd)
+    return handle
+
+
+def _map(handles: Iterable[c_uint64], gpu: int, num_bytes: int, num_pages: int) -> int:
+    first, size, total = c_uint64(), c_size_t(num_bytes), c_size_t(num_bytes * num_pages)
     access = (c_int * 3)(_ON_DEVICE, gpu, _READ_AND_WRITE)  # a CUmemAccessDesc
-    call("cuMemImportFromShareableHandle", byref(handle), c_void_p(fd), _FILE_DESCRIPTOR)
+    call("cuMemAddressReserve", byref(first), total, _NONE, _NONE, _NONE)
     with ExitStack() as always, ExitStack() as undo:
-        always.callback(call, "cuMemRelease", handle)
-        call("cuMemAddressReserve", byref(address), size, _NONE, _NONE, _NONE)
-        undo.callback(call, "cuMemAddressFree", address, size)
-        call("cuMemMap", address, size, _NONE, handle, _NONE)
-        undo.callback(call, "cuMemUnmap", address, size)
-        call("cuMemSetAccess", address, size, access, c_size_t(1))
+        undo.callback(call, "cuMemAddressFree", first, total)
+        for index, handle in enumerate(handles):
+            always.callback(call, "cuMemRelease", handle)
+            address = c_uint64(first.value + index * num_bytes)
+            call("cuMemMap", address, size, _NONE, handle, _NONE)
+            undo.callback(call, "cuMemUnmap", address, size)
+        call("cuMemSetAccess", first, total, access, c_size_t(1))
         undo.pop_all()
-    return address.value
+    return first.value
 
 
-def unmap(address: int, num_bytes: int) -> None:
-    """Undo `map_memory`. No queued work may use the memory."""
-    call("cuMemUnmap", c_uint64(address), c_size_t(num_bytes))
-    call("cuMemAddressFree", c_uint64(address), c_size_t(num_bytes))
+def unmap(address: int, num_bytes: int, num_pages: int) -> None:
+    """Undo `map_pages`. No queued work may use the memory."""
+    for index in range(num_pages):
+        call("cuMemUnmap", c_uint64(address + index * num_bytes), c_size_t(num_bytes))
+    call("cuMemAddressFree", c_uint64(address), c_size_t(num_bytes * num_pages))

@@ -358,9 +358,9 @@ TABLE = {
   "Fault tolerance": (
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
            "rank.", default=1),
-    Option("--arena {auto,yes,no}", NODE, "Whether a rank trains in memory that outlives its "
-           "process, so that its death repeats no step. With auto, only ranks on the CPU do. On "
-           "GPUs, this has not run on real hardware yet.", default="auto"),
+    Option("--arena {auto,yes,no}", NODE, "Whether a rank without a replica trains in memory that "
+           "outlives its process, so that its death repeats no step. With auto, only ranks on the "
+           "CPU do. On GPUs, this has not run on real hardware yet.", default="auto"),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
            "global variable outlives a call of the train function. The state still comes from "
            "memory. With torchtitan and DeepSpeed, this is always so."),

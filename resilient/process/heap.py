@@ -45,16 +45,6 @@ def private_bytes() -> int:
     return 0
 
 
-def map_large_tensors() -> None:
-    """Map each large tensor separately, until `keep_freed_memory`.
-
-    Tensors that move into the arena then leave no holes in the heap. Later tensors would use each
-    hole at some time, and so the heap would stay as large as if nothing had moved.
-    """
-    if (libc := _own_malloc()) is not None:
-        libc.mallopt(_MMAP_THRESHOLD, 1 << 20)
-
-
 def keep_freed_memory(expected_bytes: int = 0) -> None:
     """Change the settings of this process, unless the user has chosen any, or there is no glibc.
 

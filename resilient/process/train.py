@@ -777,9 +777,8 @@ class _Worker:
         return call
 
     def _settle_heap(self) -> None:
-        """Keep freed memory from the first commit on, and note for a successor how much it is."""
+        """Note for a successor how much memory the heap needs."""
         if self._context.protected.live.num_commits <= FIRST_STEPS:
-            heap.keep_freed_memory()
             self._client.page.set_heap_bytes(heap.private_bytes())
 
     def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:
@@ -791,13 +790,7 @@ class _Worker:
         state = self._context.protected.context
         if state.arena is not None and not state.arena.serve(device, start.local_rank):
             state.arena = None
-        if (
-            device.type == "cpu"
-            and state.arena
-            and start.resume_point.kind is not ResumeKind.MEMORY
-        ):
-            heap.map_large_tensors()  # until the first commit
-        elif device.type == "cpu":
+        if device.type == "cpu":
             heap.keep_freed_memory(predecessor.heap_bytes if predecessor else 0)
         if device.type == "cuda":
             nccl.set_up()

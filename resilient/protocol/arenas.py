@@ -5,11 +5,11 @@ them. A record with a *seal* says that the arena has a committed step.
 
 Only the *owner* of an arena writes to it. The owner holds a lock on the record, which the kernel
 releases when no thread of this process can write any more. An arena without an owner is an *orphan*
-if its seal has a checksum. The agent reports it like a memory checkpoint, and state/places/arena.py
-takes it over.
+if it has a seal. The agent reports it like a memory checkpoint, and state/places/arena.py takes it
+over.
 
 A block on a GPU has a position in its arena, too, but leaves a hole in the file. The *keeper* in
-the agent holds its file descriptor under this position.
+the agent holds the file descriptor of each of its pages under the position of this page.
 """
 
 from __future__ import annotations
@@ -30,9 +30,6 @@ MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
 """The distance between two arenas. It is so large that no position is ever needed twice."""
 
-UNSEALED, WITH_CHECKSUM, FOR_REPLICA = range(3)
-"""The kinds of seals. The last one has no checksum, so a replica must vouch for the tensors."""
-
 KEEP, FETCH, FREE = range(3)
 REQUEST, DONE = struct.Struct("3q"), b"."
 """A request to the keeper has its kind, a start and an end. An empty answer is a refusal."""
@@ -47,16 +44,16 @@ class ArenaRecord(NamedTuple):
     """The record of an arena. The other fields stay when the seal is removed.
 
     Attributes:
-        description_bytes, description_crc: of the description at the start of the arena. No bytes:
-            not even the memory may be used again.
+        is_sealed: the arena has this step, and checksums that can prove it.
         pid: of the last process that has used the arena. 0: the arena is empty.
+        description_bytes, description_crc: of the description at the start of the arena.
         gpu: the local rank whose GPU has blocks of the arena, or -1.
         step, generation, shard, num_shards, sharding_id, num_sections: see `StateCopy`.
     """
 
-    seal: int = UNSEALED
-    description_bytes: int = 0
+    is_sealed: bool = False
     pid: int = 0
+    description_bytes: int = 0
     description_crc: int = 0
     gpu: int = -1
     step: int = 0
@@ -65,11 +62,6 @@ class ArenaRecord(NamedTuple):
     num_shards: int = 0
     sharding_id: int = 0
     num_sections: int = 0
-
-    @property
-    def is_sealed(self) -> bool:
-        """Whether the arena can prove by itself that it has this step."""
-        return self.seal == WITH_CHECKSUM
 
     @property
     def label(self) -> StateCopy:
@@ -108,7 +100,8 @@ class NodeArenas:
     def records(self) -> dict[int, ArenaRecord]:
         """Return the records of the arenas that are not empty, by index."""
         data = os.pread(self.fd, MAX_ARENAS * _RECORD.size, 0)
-        return {i: ArenaRecord(*its) for i, its in enumerate(_RECORD.iter_unpack(data)) if its[2]}
+        records = enumerate(map(ArenaRecord._make, _RECORD.iter_unpack(data)))
+        return {index: record for index, record in records if record.pid}
 
     def write(self, index: int, record: ArenaRecord) -> None:
         """Replace a record. A signal cannot leave half of it."""
@@ -120,13 +113,13 @@ class NodeArenas:
 
     def note_reader(self, index: int) -> None:
         """Let `distrust` find an orphan that this process reads. A bad page kills each reader."""
-        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _RECORD.size + 16)
+        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _RECORD.size + 8)
 
     def distrust(self, is_doubtful: Callable[[ArenaRecord], bool]) -> None:
-        """Let no later process use the values or the memory of some arenas."""
+        """Let no later process use some arenas."""
         for index, record in self.records().items():
             if is_doubtful(record):
-                os.pwrite(self.fd, bytes(16), index * _RECORD.size)
+                self.unseal(index)
 
     def claim(self, index: int, record: ArenaRecord | None) -> bool:
         """Become the owner of an arena, if it has none, and still has this record."""
@@ -160,11 +153,11 @@ class NodeArenas:
 
     # ------------------------------------------------------------ memory
 
-    def sweep(self, is_needed: Callable[[ArenaRecord], bool]) -> None:
-        """Free the arenas of dead processes, except for those that are still needed."""
+    def sweep(self, is_needed: Callable[[StateCopy], bool] = lambda label: True) -> None:
+        """Free the arenas of dead processes, except for the orphans that are still needed."""
         with self._sweeping:
-            for index, its in self.abandoned().items():
-                if not (its.description_bytes and is_needed(its)) and self.claim(index, its):
+            for index, record in self.abandoned().items():
+                if not (record.is_sealed and is_needed(record.label)) and self.claim(index, record):
                     self.unseal(index)
                     self.free(start_of(index), start_of(index + 1))
                     self.write(index, ArenaRecord())
@@ -183,11 +176,11 @@ class NodeArenas:
                 self._ask(FREE, start, end)
 
     def keep(self, start: int, fd: int) -> None:
-        """Let the agent hold the memory of a block on a GPU. Raise OSError if it cannot."""
+        """Let the agent hold a page of a GPU. Raise OSError if it cannot."""
         self._ask(KEEP, start, fds=[fd])
 
     def fetch(self, start: int) -> int:
-        """Return a new descriptor of a block on a GPU. Raise OSError if it is gone."""
+        """Return a new descriptor of a page of a GPU. Raise OSError if it is gone."""
         return self._ask(FETCH, start)[0]
 
     def _ask(self, kind: int, start: int, end: int = 0, fds: Sequence[int] = ()) -> list[int]:

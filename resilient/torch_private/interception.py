@@ -90,10 +90,6 @@ def unobserved() -> Iterator[None]:
 # ---------------------------------------------------------------- the memory of a storage
 
 
-SHARE_CUDA = "_share_cuda_"
-"""The method with which `torch.multiprocessing` gives a storage on a GPU to another process."""
-
-
 def plain_storage(value: Any) -> UntypedStorage | None:
     """Return the storage of an ordinary dense tensor, and None for any other value."""
     if type(value) not in (Tensor, nn.Parameter) or _C._functorch.is_functorch_wrapped_tensor(
@@ -148,8 +144,15 @@ def ordinary_storage(address: int, device: torch.device, num_bytes: int) -> Unty
     return storage
 
 
+def use_expandable_segments() -> None:
+    """Let the allocator for GPUs take its further memory in pages that the driver can export."""
+    settings = _C._accelerator_getAllocatorSettings()  # the next call resets all that it omits
+    _C._accelerator_setAllocatorSettings(f"{settings},expandable_segments:True".lstrip(","))
+    torch.cuda.empty_cache()
+
+
 def address_of(storage: UntypedStorage) -> int:
-    """Return the present address of an `ordinary_storage`. `data_ptr` would remove its mark."""
+    """Return the present address of a storage. `data_ptr` would remove its mark."""
     return int(_words_of(storage)[0])
 
 

@@ -91,9 +91,10 @@ NEEDED_BY_TORCHRUN: Names = {
 ARENA = Feature(
     "a sharded job returns to a memory checkpoint when a rank dies",
     {
-        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _construct_storage_from_data_pointer "
+        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _accelerator_getAllocatorSettings "
+        "_accelerator_setAllocatorSettings _construct_storage_from_data_pointer "
         "_get_tracing_state _set_tracing_state",
-        "torch:UntypedStorage": "_share_cuda_ _swap_data_ptr_",
+        "torch:UntypedStorage": "_swap_data_ptr_",
     },
 )
 FILLS = Feature(

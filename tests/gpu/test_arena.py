@@ -29,7 +29,7 @@ SET_UP = """
         node.keeper_path = GpuKeeper().path
         def begin(arena):
             assert arena.serve(gpu, 0)
-            large = {str(i): torch.ones(MIB, device=gpu) for i in range(4)}
+            large = {str(i): torch.ones(3 * MIB, device=gpu) for i in range(4)}
             return large | {"small": torch.ones(3, device=gpu), "step": torch.tensor(7)}
         def free_bytes():
             torch.cuda.empty_cache()
@@ -102,27 +102,31 @@ def test_a_seal_is_void_until_the_gpu_has_reached_it(python):
     """)
 
 
-def test_no_memory_leaks_and_a_graph_keeps_its_addresses(python):
+def test_no_memory_leaks_and_no_address_changes(python):
     python(f"""{SET_UP}
         in_killed_process(node, lambda arena: sealed(arena, begin(arena)))
+        early = torch.zeros(MIB, device=gpu)  # it is in no expandable segment
         arena, with_orphan = module.Arena(node), free_bytes()
+        assert all(tensor.eq(1).all() for tensor in map(arena.open(LABEL).tensors.get, "0123"))
         node.distrust(lambda record: True)
         arena.serve(gpu, 0)
-        assert free_bytes() >= with_orphan + 16 * MIB
+        assert free_bytes() >= with_orphan + 48 * MIB
 
-        state = sealed(arena, begin(arena))
+        state, graph = begin(arena), torch.cuda.CUDAGraph()
+        with torch.cuda.graph(graph):
+            state["3"] += 1
+        address = state["3"].data_ptr()
+        assert arena.take_in(state).keys() == set("0123") and state["3"].data_ptr() == address
+        graph.replay()
+        assert state["3"].eq(2).all()
+
         before = free_bytes()
-        for name in "012" * 2:  # one tensor is left in the first block
+        for name in "012" * 3:
             state[name] = state[name] + 1
             sealed(arena, sealed(arena, state))
-        assert free_bytes() >= before - 8 * MIB and state["3"].eq(1).all()
+        assert free_bytes() >= before - 44 * MIB  # two pages, and the copies
 
-        state["new"], graph = torch.zeros(MIB, device=gpu), torch.cuda.CUDAGraph()
-        with torch.cuda.graph(graph):
-            state["new"] += state["3"]
         module.MAX_COPIED_BYTES = MIB
-        with pytest.raises(CheckpointError, match="CUDA graph"):
-            sealed(arena, state)
-        graph.replay()
-        assert state["new"].eq(1).all()
+        with pytest.raises(CheckpointError, match="no expandable segment"):
+            sealed(arena, state | {{"early": early}})
     """)

@@ -45,7 +45,7 @@ class GpuKeeper:
 
     def __init__(self) -> None:
         allow_many_files()
-        self._fds: dict[int, int] = {}  # by the start of the block
+        self._fds: dict[int, int] = {}  # by the position of the page
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         with tempfile.TemporaryDirectory() as directory:
             parent = os.open(directory, os.O_PATH)  # the path of a socket must be short

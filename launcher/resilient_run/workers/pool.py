@@ -740,7 +740,7 @@ class WorkerPool:
         """Give up the arenas of this process and of unfit GPUs, and report those that are left."""
         self._arenas.distrust(lambda its: its.pid == pid or its.gpu in self._unfit_gpus)
         if self._arenas.keeper_path:  # a descriptor would prevent the reset of its GPU
-            in_thread(lambda: self._arenas.sweep(lambda record: True))
+            in_thread(self._arenas.sweep)
         self._report_memory_checkpoints()
 
     def _report_memory_checkpoints(self) -> None:
@@ -850,7 +850,7 @@ class WorkerPool:
         generation, first = plan.generation, plan.resume_point.step
         labels = [its for its in labels if its.generation == generation or its.step <= first]
         on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
-        return NodeCopies(generation, labels, on_disk, not all(its.seal for its in records))
+        return NodeCopies(generation, labels, on_disk, not all(r.is_sealed for r in records))
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

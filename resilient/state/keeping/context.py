@@ -115,14 +115,15 @@ class RankContext:
 
     @property
     def trains_in_arena(self) -> bool:
-        """Whether the tensors move into the arena.
+        """Whether the agent holds the memory of the tensors.
 
-        With DiLoCo, they never have a committed step. With `--verify-every`, memory is under
-        suspicion, and must not pass to a replacement. Frozen weights would be read in each commit
-        and copied in each fork, although a memory checkpoint needs neither.
+        A replica has each step that an arena could save. With DiLoCo, the tensors never have a
+        committed step. With `--verify-every`, memory is under suspicion, and must not pass to a
+        replacement. Frozen weights would be copied in each fork, although a memory checkpoint does
+        not need them.
         """
         is_unfit = self.local_group is not None or self.verify_every or self.is_mostly_frozen
-        return self.arena is not None and not is_unfit
+        return self.arena is not None and not (self.has_replicas or is_unfit)
 
     def unseal(self) -> None:
         """Note that the arena no longer has a committed step."""

@@ -91,11 +91,8 @@ class Resumption:
             shards = restoration.shards_to_read(on_disk.num_shards)
             holdings.copies = copies_in(self._read(shards, registry))
         holdings.record = None if is_initial else self._find_record(predecessor)
-        if context.arena is not None:
-            wanted = restoration.placement.state_copy(point.step, "arena", point.num_sections)
-            holdings.has_inherited = context.arena.inherit(wanted)
         restoration.describe(options, holdings)
-        self._sweep()  # each rank has taken the memory that it wants
+        self._sweep()
         context.agree(restoration.options)
         context.divide(restoration.placement, restoration.shards)
         if (checkpoints := context.memory_checkpoints) is not None:

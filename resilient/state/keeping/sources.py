@@ -120,7 +120,6 @@ class Sources:
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
         holdings = Holdings(self.give_up, self._give_up_own, self._context.arena)
-        holdings.trains_in_arena = self._context.trains_in_arena
         holdings.is_sealed = self._live.committed is not None and self._live.committed.is_sealed
         # Without shards, the leader has chosen the ranks that give the state.
         if resume_point.sharding_id or self._context.rank in resume_point.source_ranks:

@@ -20,11 +20,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
-from torch import Tensor
 
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import DISTANCES, StateCopy
@@ -34,7 +32,7 @@ from resilient.state.blocks.storages import is_own_memory
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
-from resilient.state.manifest import Entry, Manifest, Mesh, Placement, StateDivision
+from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.routes import (
@@ -45,7 +43,7 @@ from resilient.state.moving.routes import (
     with_one_reader,
 )
 from resilient.state.moving.sharding import Layouts, divide, exchange
-from resilient.state.moving.transfer import Link, Memory, OldValues, copy_parts, new_memory
+from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
 from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
@@ -93,7 +91,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
-        shard, is_sealed, has_inherited: see `Holdings`.
+        shard, is_sealed: see `Holdings`.
         labels: the fields of the label of each of its copies.
         division: that of its parts. None: it has none, or this does not matter.
         place: the mesh and the rank for which its record was made. None: it has none.
@@ -105,7 +103,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     orders: list[int]
     shard: int
     is_sealed: bool
-    has_inherited: bool
     labels: tuple[tuple[Any, ...], ...]
     division: StateDivision | None
     place: tuple[tuple[int, ...], int] | None = None
@@ -114,10 +111,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
 
 class ArenaInRestore(Protocol):
     """The methods of `Arena` that a restore needs besides those of any source."""
-
-    reused: set[str]
-
-    def place(self, name: str, tensor: Tensor) -> None: ...
 
     def open(self, label: StateCopy, *, adopts: bool = False) -> Part: ...
 
@@ -136,8 +129,6 @@ class Holdings:
         shard: the shard with which the process has trained, even if its tensors are gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
         is_sealed: see `CommittedState`.
-        has_inherited: the result of `Arena.inherit`.
-        trains_in_arena: see `RankContext`.
     """
 
     give_up: Callable[[], None]
@@ -147,8 +138,6 @@ class Holdings:
     shard: int = -1
     record: bytes | None = None
     is_sealed: bool = False
-    has_inherited: bool = False
-    trains_in_arena: bool = False
 
 
 class Restoration:
@@ -264,7 +253,6 @@ class Restoration:
             *optimizers,
             holdings.shard,
             holdings.is_sealed,
-            holdings.has_inherited,
             labels,
             division,
         )
@@ -359,7 +347,7 @@ class Restoration:
     def _open(
         self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
     ) -> Part:
-        """Return a part that this rank gives. It takes an arena over if it wants this shard."""
+        """Return a part that this rank gives. It adopts an arena if it alone wants this shard."""
         if label.source != "arena" or holdings.arena is None:
             return holdings.copies[label]()
         for rank, its in (pair for givers in chosen.values() for pair in givers.items()):
@@ -368,7 +356,8 @@ class Restoration:
                 text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
                 raise CheckpointMissing(text, step=its.step)
         wanted = self.placement.sharding_id, self.placement.shard
-        return holdings.arena.open(label, adopts=(label.sharding_id, label.shard) == wanted)
+        is_wanted = (label.sharding_id, label.shard) == wanted
+        return holdings.arena.open(label, adopts=is_wanted and self.shards.count(label.shard) == 1)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
@@ -438,7 +427,7 @@ class Restoration:
         holdings: Holdings,
     ) -> Part:
         """Return the old part with which this rank continues, if nothing has to be cut."""
-        wanted, memory_for = self.shards, partial(self._memory_for, holdings)
+        wanted, memory_for = self.shards, self._registry.memory_for
         if not self.placement.is_cut:
             heirs = {}
             if self._old_id and len(chosen) != len(self.shards):
@@ -453,7 +442,7 @@ class Restoration:
             part = self._copy_in_groups(parts.get(0), chosen[0], memory)
         else:
             holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-            part = self._copy(parts, holders, wanted, memory, holdings.arena)
+            part = self._copy(parts, holders, wanted, memory)
         if sends_own and not (offer and offer.is_live):
             holdings.give_up_own()
             if self.placement.has_mesh or len(chosen) == len(self.shards):  # else see `_spread`
@@ -464,12 +453,6 @@ class Restoration:
             copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in foreign}
             return part._replace(tensors=part.tensors | copies)
         return part
-
-    def _memory_for(self, holdings: Holdings, key: str, entry: Entry) -> Tensor:
-        tensor = self._registry.memory_for(key, entry)
-        if holdings.arena and holdings.trains_in_arena and entry.kind in ("parameters", "states"):
-            holdings.arena.place(key, tensor)
-        return tensor
 
     def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
         """Return the ranks that give each shard, with the labels of their copies."""
@@ -499,7 +482,6 @@ class Restoration:
         holders: Mapping[int, Sequence[int]],
         wanted: Sequence[int],
         memory: Memory,
-        arena: ArenaInRestore | None = None,
     ) -> Part:
         """Give each rank the whole part that it wants, and return that of this rank.
 
@@ -508,11 +490,9 @@ class Restoration:
             holders: the ranks that have each shard.
             wanted: the shard of each rank.
         """
-        successors = {rank for rank, its in enumerate(self._reports) if its.has_inherited}
-        old = OldValues(successors, arena.reused if arena else ())
         parts, rounds = dict(parts), rounds_of(holders, wanted, self._nodes)
         for routes in rounds:
-            parts |= copy_parts(parts, routes, self._link, memory, self._nodes, old)
+            parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
         if rounds:
             self._link.confirm()
         return parts[wanted[self._rank]]

@@ -14,7 +14,7 @@ into the new one, if they are contiguous there. On GPUs, they go from device to 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -24,7 +24,6 @@ from torch import Tensor
 from resilient.state.blocks.storages import is_own_memory
 from resilient.state.boxes import Box, Even, cut, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.fingerprint import checksums_of
 from resilient.state.gather import group_of
 from resilient.state.manifest import Entry, Manifest, Metadata, Scope
 from resilient.state.moving import reshard_plan
@@ -88,25 +87,12 @@ class Moved(NamedTuple):
     copied_bytes: int
 
 
-class OldValues(NamedTuple):
-    """Says who may have the right values already, in the memory of a dead process.
-
-    Attributes:
-        ranks: these receivers. It is the same on all ranks.
-        names: the tensors that have such memory on this rank. `Memory` may still add to them.
-    """
-
-    ranks: Set[int]
-    names: Collection[str]
-
-
 def copy_parts(
     parts: Mapping[int, Part],
     routes: Mapping[int, Route],
     link: Link,
     memory: Memory = new_memory,
     nodes: Sequence[int] = (),
-    old_values: OldValues | None = None,
 ) -> dict[int, Part]:
     """Send whole parts on their routes, all at once. Return those that this rank has received.
 
@@ -118,7 +104,6 @@ def copy_parts(
         memory: returns the place of each tensor on a receiver. It is called for all tensors before
             the first one is overwritten, and its errors are raised here.
         nodes: the node of each rank. A rank prefers to receive from its own node.
-        old_values: these tensors are not sent if a sender vouches for them; see `_vouch`.
     """
     rank, received = link.rank, {}
     old, new, held, targets = {}, {}, {}, {}
@@ -134,13 +119,9 @@ def copy_parts(
         if rank in receivers:
             tensors = {name: memory(name, its) for name, its in manifest.entries.items()}
             received[shard] = Part(manifest, metadata, tensors)
-        own, right = (received if rank in receivers else parts)[shard].tensors, set()
-        if old_values is not None and old_values.ranks >= set(receivers):
-            right = _vouch(own, old_values.names, routes[shard], link)
+        own = (received if rank in receivers else parts)[shard].tensors
         of_all, of_first, wanting = (Holders([its]) for its in (senders, senders[:1], receivers))
         for name, entry in manifest.entries.items():
-            if name in right:
-                continue
             label, itemsize = f"{name} {shard}", dtype_of(entry.dtype).itemsize
             splits = [Even(size, 1) for size in entry.local_shape]
             holders = of_all if entry.scope is Scope.SHARED else of_first
@@ -156,26 +137,6 @@ def copy_parts(
     )
     carry_out(plan, Boxes(old, new, {rank: held}, targets, rank), link)
     return received
-
-
-def _vouch(tensors: Tensors, names: Collection[str], route: Route, link: Link) -> set[str]:
-    """Return the tensors that all receivers of a route have already. All its ranks call this.
-
-    The first sender compares their checksums with its own. If any of them differs, the memory has
-    been written since its commit, and none of it is trusted.
-    """
-    first, *others = route.senders
-    if link.rank != first:
-        if link.rank in route.receivers:
-            checksums = checksums_of({name: tensors[name] for name in names})
-            _send_bytes(encode(checksums), [first], link.host)
-        return set(decode(_receive_bytes(first, link.host)))
-    right = set(own := checksums_of(tensors))
-    for rank in route.receivers:
-        theirs = decode(_receive_bytes(rank, link.host), dict[str, int])
-        right &= set(theirs) if theirs.items() <= own.items() else set()
-    _send_bytes(encode(list(right)), [*others, *route.receivers], link.host)
-    return right
 
 
 def _send_bytes(data: bytes, ranks: Sequence[int], backend: Any) -> None:

@@ -34,7 +34,7 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
-from resilient.state.blocks.storages import extent_of, may_move
+from resilient.state.blocks.storages import block_of, exchange
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS
@@ -358,27 +358,27 @@ def take_over(new: Tensor, old: Tensor) -> None:
     """Give `new` the values of `old`, without a copy if that is safe. Both may be DTensors.
 
     If `new` is a parameter whose fills were dropped, it takes the memory of `old`, and so do its
-    views. `old` stays readable, but it then shares this memory and changes with `new`. Any
-    parameter takes a block of the arena, because it would move there anyway. Other memory that
-    torch has not allocated, such as that of a mapped checkpoint, is always copied.
+    views. Nothing can have the address of such a parameter. `old` stays readable, but it then
+    shares this memory and changes with `new`. Memory that belongs to something else, such as a
+    mapped checkpoint, is always copied.
     """
     new, old = local_tensor(new), local_tensor(old)
     mine, theirs = plain_storage(new), plain_storage(old)
-    extent = None if theirs is None else extent_of(theirs)
-    if mine is not None and theirs is not None and extent is not None:
-        is_alike = _View.of(new) == _View.of(old) and extent.fits(mine)
-        if is_alike and theirs.resizable() and (mine in _unread or may_move(mine)):
-            extent.give_to(mine)  # the padding of FSDP2 comes along
-            _pending.pop(mine, None)
     if mine is not None and mine is not theirs and mine in _unread:
         is_alike = (new.device, _View.of(new)) == (old.device, _View.of(old))
-        if is_alike and theirs is not None and not extent and theirs.resizable() and _covers(old):
-            swap_memory(mine, theirs)
+        if is_alike and theirs is not None and theirs.resizable() and _may_replace(old, mine):
+            exchange(mine, theirs)
             swap_memory(theirs, mine[:])  # this slice is not resizable, so nobody takes it again
             _pending.pop(mine, None)
         _make_up(mine)
     if new.data_ptr() != old.data_ptr() or new.device != old.device:
         new.detach().copy_(old.detach())
+
+
+def _may_replace(old: Tensor, storage: UntypedStorage) -> bool:
+    """Return whether the storage of a tensor has nothing else. In an arena, it may have padding."""
+    theirs = old.untyped_storage()
+    return theirs.nbytes() == storage.nbytes() and (_covers(old) or block_of(theirs) is not None)
 
 
 def allocate(tensor: Tensor) -> Tensor:

@@ -188,7 +188,7 @@ def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
     if not tensor.numel():  # its address is 0, at which zlib begins a new checksum
         return b""
     dense = tensor.contiguous()
-    # After `numpy()`, the tensor could never move into an arena.
+    # After `numpy()`, the tensor could never enter an arena.
     content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
     content.owner = dense
     file.readinto(content)

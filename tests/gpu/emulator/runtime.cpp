@@ -45,7 +45,8 @@ constexpr int PRIVATE_MEMORY = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
 constexpr int PINNED = -1;
 struct Block {
   size_t num_bytes;
-  int device;  // or PINNED
+  int device;       // or PINNED
+  int handle = -1;  // of a mapping of cuMemMap
 };
 
 // These objects are never destroyed, because the threads of the streams outlive main().
@@ -518,31 +519,51 @@ int cuMemMap(void* address, size_t num_bytes, size_t, uint64_t handle, uint64_t)
   if (lseek(handle, 0, SEEK_END) != off_t(FIRST_BYTE + num_bytes)) return cudaErrorNotSupported;
   int flags = MAP_FIXED | (setting("EMULATOR_FORGETS", 0) ? MAP_PRIVATE : MAP_SHARED);
   void* bytes = mmap(bytes_of(address), num_bytes, PROT_NONE, flags, handle, FIRST_BYTE);
+  Lock lock(mutex);
+  blocks[uintptr_t(address)] = {num_bytes, current_device, fcntl(handle, F_DUPFD_CLOEXEC, 0)};
   return madvise(bytes, num_bytes, MADV_DONTFORK) ? cudaErrorInvalidValue : 0;
 }
 int cuMemSetAccess(void* address, size_t num_bytes, const int* access, size_t) {
   Lock lock(mutex);
-  blocks[uintptr_t(address)] = {num_bytes, access[1]};
+  for (auto& [start, block] : blocks)
+    if (start - uintptr_t(address) < num_bytes) block.device = access[1];
   return mprotect(bytes_of(address), num_bytes, access[2]) ? cudaErrorInvalidValue : 0;
 }
 // Unlike cudaFree, this does not wait. So queued work that uses the memory crashes.
 int cuMemUnmap(void* address, size_t num_bytes) {
   Lock lock(mutex);
-  blocks.erase(uintptr_t(address));
+  close(blocks.extract(uintptr_t(address)).mapped().handle);
   mmap(bytes_of(address), num_bytes, PROT_NONE, PRIVATE_MEMORY | MAP_FIXED, -1, 0);
   return 0;
 }
+int cuMemGetAddressRange_v2(uintptr_t* start, size_t* num_bytes, void* address) {
+  if (!block_of(address)) return cudaErrorInvalidValue;
+  Lock lock(mutex);
+  auto& [first, block] = *--blocks.upper_bound(uintptr_t(address));
+  return *start = first, *num_bytes = block.num_bytes, 0;
+}
+int cuMemRetainAllocationHandle(uint64_t* handle, void* address) {
+  const Block* block = block_of(address);
+  if (!block || block->handle < 0) return cudaErrorInvalidValue;
+  return *handle = fcntl(block->handle, F_DUPFD_CLOEXEC, 0), 0;
+}
+int cuDeviceGetAttribute(int* value, int, int) { return *value = 0, 0; }
 
 static int not_supported() { return cudaErrorNotSupported; }
 
 cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function, unsigned,
                                              unsigned long long,
                                              cudaDriverEntryPointQueryResult* found) {
+  static const std::map<std::string_view, void*> known = {
+#define ENTRY(name) {#name, (void*)name}
+      ENTRY(cuDevicePrimaryCtxGetState), ENTRY(cuCtxGetCurrent), ENTRY(cuDeviceGet),
+      ENTRY(cuDeviceGetAttribute), ENTRY(cuMemAddressReserve), ENTRY(cuMemAddressFree),
+      ENTRY(cuMemCreate), ENTRY(cuMemRelease), ENTRY(cuMemMap), ENTRY(cuMemUnmap),
+      ENTRY(cuMemSetAccess), ENTRY(cuMemGetAllocationGranularity)};
   std::string_view name = symbol;
-  *function = name == "cuDevicePrimaryCtxGetState" ? (void*)cuDevicePrimaryCtxGetState
-              : name == "cuCtxGetCurrent"          ? (void*)cuCtxGetCurrent
-              : name.starts_with("cuLogs")         ? nullptr  // torch can do without these
-                                                   : (void*)not_supported;
+  *function = known.contains(name)         ? known.at(name)
+              : name.starts_with("cuLogs") ? nullptr  // torch can do without these
+                                           : (void*)not_supported;
   if (found) *found = cudaDriverEntryPointSuccess;
   return cudaSuccess;
 }

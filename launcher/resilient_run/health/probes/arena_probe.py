@@ -32,8 +32,8 @@ def _begin() -> int:
 
 
 def _create_and_die(parent: socket.socket) -> None:
-    fd = cuda_driver.allocate(0, size := _begin())
-    address = c_uint64(cuda_driver.map_memory(fd, 0, size))
+    address = c_uint64(cuda_driver.allocate(0, size := _begin()))
+    fd = cuda_driver.export(address.value, size)
     call("cuMemcpyHtoD_v2", address, _PATTERN, c_size_t(len(_PATTERN)))
     call("cuCtxSynchronize")
     socket.send_fds(parent, [b"."], [fd])
@@ -49,7 +49,7 @@ def main() -> None:
     _, status = os.waitpid(pid, 0)
     if not fds:
         sys.exit(max(os.waitstatus_to_exitcode(status), 1))
-    address = c_uint64(cuda_driver.map_memory(fds[0], 0, _begin()))
+    address = c_uint64(cuda_driver.map_pages(fds, 0, _begin(), 1))
     found = create_string_buffer(len(_PATTERN))
     call("cuMemcpyDtoH_v2", found, address, c_size_t(len(_PATTERN)))
     if found.raw != _PATTERN:

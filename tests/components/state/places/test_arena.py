@@ -2,31 +2,33 @@
 
 from __future__ import annotations
 
-import io
+import ctypes
 import os
+import resource
 import signal
 import threading
 import traceback
-import warnings
 import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
+import psutil
 import pytest
 import torch
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.protocol.arenas import NodeArenas, start_of
 from resilient.protocol.model import StateCopy
-from resilient.state.blocks import old_memory
-from resilient.state.blocks.storages import extent_of, is_own_memory, watch_addresses
-from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
+from resilient.state.blocks import host
+from resilient.state.blocks.storages import is_own_memory
 from resilient.state.objects.fills import take_over
 from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
 from resilient.state.snapshot import StateSnapshot, Tensors
-from tests.support.waiting import WAIT_S, wait_until
+from resilient.torch_private.tensors import mark_memory, take_marks
+from tests.support.waiting import wait_until
 
 LABEL = StateCopy(7, "arena", 0, 1, 2, 5)
 LARGE_BYTES = 3 << 20
@@ -41,6 +43,17 @@ def node() -> NodeArenas:
 
 def used_bytes(node: NodeArenas) -> int:
     return os.fstat(node.fd).st_blocks * 512
+
+
+def shared_ranges() -> list[range]:
+    """Return the addresses at which this process shares a file of arenas."""
+    lines = [line.split() for line in Path("/proc/self/maps").read_text().splitlines()]
+    spans = (line[0].split("-") for line in lines if "s" in line[1] and "arenas" in str(line))
+    return [range(int(first, 16), int(end, 16)) for first, end in spans]
+
+
+def is_shared(tensor: torch.Tensor) -> bool:
+    return any(tensor.data_ptr() + tensor.nbytes // 2 in pages for pages in shared_ranges())
 
 
 def tensors() -> Tensors:
@@ -80,13 +93,10 @@ def assert_equal(got: Tensors, expected: Tensors) -> None:
 
 def test_each_successor_trains_in_the_same_memory(node):
     def succeed(arena: Arena) -> None:
-        state = {name: its.zero_() for name, its in tensors().items()}
         arena.open(LABEL, adopts=True)  # a fault interrupts the first restore
         assert arena.labels() == [LABEL] and not node.orphans()
-        for name, old in arena.open(LABEL, adopts=True).tensors.items():
-            take_over(state[name], old)
-        assert_equal(sealed(arena, state), tensors())
-        assert arena.moved_bytes == 0
+        assert_equal(sealed(arena, arena.open(LABEL, adopts=True).tensors), tensors())
+        assert arena.entered_bytes == 0
 
     in_killed_process(node, lambda arena: sealed(arena, tensors()))
     for _ in range(2):
@@ -113,7 +123,7 @@ def test_the_arena_of_a_living_process_is_neither_offered_nor_freed(node):
 @pytest.mark.parametrize("damage", ["write", "exchange", "description", "unseal", "distrust"])
 def test_a_doubtful_arena_is_refused_and_freed(node, damage):
     def die(arena: Arena) -> Tensors:
-        words = (state := sealed(arena, tensors()))["large"].view(torch.int64)
+        words = (state := sealed(arena, tensors()))["large"].view(torch.int64)[999:-999]
         {
             "write": lambda: words[-1:].bitwise_xor_(1),
             "exchange": lambda: words[:2].copy_(words[:2].flip(0)),
@@ -143,134 +153,160 @@ def test_a_survivor_notices_other_values_but_not_other_memory(node):
     in_killed_process(node, check)
 
 
-def test_neither_marks_nor_the_seals_of_a_replica_read_the_memory(node):
+def test_a_tensor_in_a_block_takes_marks(node):
     def watch(arena: Arena) -> None:
-        watch_addresses()
-        state = {"large": tensors()["large"]}
-        committed = CommittedState(StateSnapshot(LABEL.step, parameters=state))
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(torch.Tensor, "sum", None)
-            arena.seal_for_replica(LABEL, state)
-            arena.renew(8)
-            for use, written in (torch.Tensor.max, NOTHING), (torch.Tensor.neg_, PARAMETERS):
-                committed.mark()
-                use(state["large"].data)
-                assert committed.extent_of(committed.take_marks()) == written
-                assert arena.moved_bytes == LARGE_BYTES
-        array = state["large"].numpy()
-        committed.mark()
-        array[5] = 1  # no mark can show this write
-        assert committed.take_marks() == {"large"}
+        large = sealed(arena, tensors())["large"]
+        for use, keeps_mark in (torch.Tensor.max, True), (torch.Tensor.neg_, False):
+            assert mark_memory(large)
+            use(large.data)
+            assert bool(*take_marks([large])) == keeps_mark and is_shared(large)
 
     in_killed_process(node, watch)
-    assert node.abandoned() and not node.orphans()
 
 
 def test_replaced_tensors_do_not_leak(node):
     def replace(arena: Arena) -> None:
         for _ in range(10):
             state = sealed(arena, tensors())
-        assert arena.moved_bytes < 2 * LARGE_BYTES  # they are copied instead
+        assert arena.entered_bytes < 2 * LARGE_BYTES  # they are copied instead
         for _ in range(10):
             state = sealed(arena, sealed(arena, tensors()))
-            assert extent_of(state["large"].untyped_storage())
-        assert used_bytes(node) < 1.1 * LARGE_BYTES
+            assert is_shared(state["large"])
+        assert used_bytes(node) < 1.1 * LARGE_BYTES and len(shared_ranges()) == 2
 
     in_killed_process(node, replace)
 
 
-def test_a_script_may_keep_an_array_or_resize_a_storage(node):
+VIEWS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+    "DLPack": lambda tensor: from_dlpack(to_dlpack(tensor)),
+    "address": lambda tensor: torch.frombuffer(
+        (ctypes.c_char * tensor.nbytes).from_address(torch._C.TensorBase.data_ptr(tensor)),
+        dtype=tensor.dtype,
+    ),
+    "slice": lambda tensor: torch.empty(0).set_(tensor.untyped_storage()[:]),
+    "NumPy": lambda tensor: torch.from_numpy(tensor.numpy()),
+    "process": lambda tensor: tensor.share_memory_().view(-1),
+}
+
+
+def test_each_earlier_view_shows_and_writes_the_tensor_in_each_phase(node):
     def use(arena: Arena) -> None:
-        array = (state := tensors())["large"].numpy()
-        sealed(arena, state)["large"][0] = 5
-        assert array[0] == 5
-        state["padded"].untyped_storage().resize_(100_000)
-        assert torch.equal(state["padded"], tensors()["padded"])
-        grown = sealed(arena, {"grown": torch.ones(9000)})["grown"]
-        assert extent_of(grown.untyped_storage()) and grown.resize_(99_000)[:9000].eq(1).all()
-        assert not extent_of(grown.untyped_storage())
-        arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 2
-        with pytest.raises(CheckpointError, match=r"^large .* NumPy"):
+        state = {name: torch.zeros(50_001) for name in VIEWS}
+        views = {name: view_of(state[name]) for name, view_of in VIEWS.items()}
+
+        def check(*shared: str) -> None:
+            for name, tensor in state.items():
+                expected = tensor + 3
+                tensor.add_(1), views[name].add_(2)
+                assert torch.equal(tensor, expected) and torch.equal(views[name], expected), name
+                assert is_shared(tensor) == (name in shared), name
+
+        for _ in range(2):
             sealed(arena, state)
+            check("DLPack", "address", "slice")
+            arena.leave()
+            check()
+            assert not node.records() and used_bytes(node) < 10_000
+        for name, old in state.items():  # a restore does not give a new tensor another address
+            view = VIEWS["address"](new := torch.zeros_like(old))
+            take_over(new, sealed(arena, state)[name])
+            assert torch.equal(view, old) and view.data_ptr() == new.data_ptr()
 
     in_killed_process(node, use)
+    assert_equal(Arena(node).open(LABEL).tensors, dict.fromkeys(VIEWS, torch.full([50_001], 12.0)))
+
+
+@pytest.mark.parametrize("holds_gil", [False, True])
+def test_no_write_of_another_thread_is_lost(node, holds_gil):
+    def race(arena: Arena) -> None:
+        large, has_ended, counts = torch.zeros(4 << 20), threading.Event(), []
+        raw = (ctypes.c_float * len(large)).from_address(large.data_ptr())
+
+        def write() -> None:
+            while not has_ended.is_set():
+                if holds_gil:
+                    raw[5000] += 1
+                else:
+                    large.add_(1)
+                counts.append(1)
+
+        (thread := threading.Thread(target=write)).start()
+        wait_until(lambda: counts, "the thread writes")
+        for _ in range(5):
+            assert arena.take_in({"large": large})
+            arena.leave()
+        has_ended.set()
+        thread.join()
+        assert (large[5000] if holds_gil else large).eq(len(counts)).all()
+
+    in_killed_process(node, race)
+
+
+def test_a_resized_storage_gives_private_pages_back(node):
+    def resize(arena: Arena) -> None:
+        large = sealed(arena, {"large": torch.ones(9000)})["large"]
+        assert is_shared(large) and large.resize_(99_000)[:9000].eq(1).all()
+        sealed(arena, {"large": large.fill_(2)})
+        assert not shared_ranges()
+
+    in_killed_process(node, resize)
+    assert Arena(node).open(LABEL).tensors["large"].eq(2).all()
+
+
+@pytest.mark.parametrize("reason", ["NumPy", "userfaultfd"])
+def test_a_seal_says_why_too_much_stays_outside(node, reason):
+    def refuse(arena: Arena) -> None:
+        state = tensors()
+        if reason == "NumPy":
+            state["large"].numpy()
+        else:
+            host._USERFAULTFD = -1
+            host._problem_of_kernel.cache_clear()
+        assert not is_shared(sealed(arena, state)["large"]) and arena.is_sealed()
+        arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 2
+        with pytest.raises(CheckpointError, match=f"^large .* {reason}"):
+            sealed(arena, state)
+
+    in_killed_process(node, refuse)
     assert not node.orphans()
 
 
-def test_memory_that_others_use_does_not_move(node):
-    def share(arena: Arena) -> None:
-        watch_addresses()
-        state = {"shared": torch.ones(9000).share_memory_(), "exported": torch.ones(9000)}
-        state["beside"], gradients = torch.ones(2, 9000)
-        imported = torch.from_dlpack(state["exported"])
-        address = state.setdefault("pointed to", torch.ones(9000)).data_ptr()
-        part = state.setdefault("sliced", torch.ones(9000)).untyped_storage()[:8]
-        start = state.setdefault("storage", torch.ones(9000)).untyped_storage().data_ptr()
-        sealed(arena, state)
-        gradients.zero_()
-        assert (state["sliced"].data_ptr(), state["storage"].data_ptr()) == (part.data_ptr(), start)
-        assert state["pointed to"].data_ptr() == address
-        assert state["shared"].is_shared() and imported.data_ptr() == state["exported"].data_ptr()
-        assert not arena.has_changed(state)
-
-    in_killed_process(node, share)
+def limit_addresses() -> None:
+    size = psutil.Process().memory_info().vms + LARGE_BYTES
+    resource.setrlimit(resource.RLIMIT_AS, (size, resource.RLIM_INFINITY))
 
 
-def test_a_thread_can_save_a_tensor_while_it_moves(node):
-    state, arena = {"large": torch.ones(10 << 20)}, Arena(node)  # `free` unmaps so much memory
-    has_address, has_moved = threading.Event(), threading.Event()
-
-    class SlowFile(io.BytesIO):
-        def write(self, data):
-            if len(data) == state["large"].nbytes:
-                has_address.set()
-                has_moved.wait(WAIT_S)
-            return super().write(data)
-
-    with ThreadPoolExecutor() as pool:
-        saving = pool.submit(torch.save, state, file := SlowFile())
-        assert has_address.wait(WAIT_S) and arena.move_in(state)
-        has_moved.set()
-        saving.result()
-    assert torch.load(io.BytesIO(file.getvalue()))["large"].eq(1).all()
+def break_the_hook() -> None:
+    host._map_at = None  # type: ignore[assignment]
 
 
-def test_the_old_memory_is_freed_when_no_thread_is_busy(node):
-    def move(arena: Arena) -> None:
-        state, lock = {"large": torch.ones(10 << 20)}, threading.Lock()
-        with lock:
-            (thread := threading.Thread(target=lambda: lock.acquire())).start()
-            wait_until(old_memory._is_any_thread_busy, "the thread is in its call")
-            arena.move_in(state)
-        thread.join()
-        (old,) = map(weakref.ref, arena._old_memory._kept)
-        arena.unseal()
-        assert old() is None
-
-    in_killed_process(node, move)  # which has none of the threads of pytest
-
-
-def test_the_compiler_does_not_see_the_watch(node):
-    def compile_exports(arena: Arena) -> None:
-        watch_addresses()
-        warnings.filterwarnings("error", "Dynamo does not know")
-        broken = torch.compile(lambda x: x + x.data_ptr() % 2, backend="eager")
-        assert broken(torch.ones(1)) == 1
-
-    in_killed_process(node, compile_exports)
-
-
-def test_a_forked_child_has_the_values_of_its_moment(node):
-    def fork(arena: Arena) -> None:
-        large = sealed(arena, tensors())["large"]
+@pytest.mark.parametrize(
+    ("hinder", "fork", "failure"),
+    [
+        (lambda: None, os.fork, None),
+        (limit_addresses, os.fork, None),
+        (lambda: setattr(host, "free_memory_bytes", int), os.fork, -signal.SIGSEGV),
+        (break_the_hook, os.fork, os.EX_OSERR),
+        (lambda: None, ctypes.PyDLL(None).fork, -signal.SIGSEGV),
+    ],
+    ids=["usual", "no addresses", "no memory", "broken hook", "no hooks"],
+)
+def test_a_forked_child_has_the_values_of_its_moment_or_none(node, hinder, fork, failure):
+    def use(arena: Arena) -> None:
+        large = sealed(arena, {"large": torch.zeros(LARGE_BYTES)})["large"]
+        signal.signal(signal.SIGSEGV, signal.SIG_DFL)
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        hinder()
         for value in range(2):
             gate = os.eventfd(0)
-            if not (pid := os.fork()):
+            if not (pid := fork()):
                 os.eventfd_read(gate)
-                large[1] = -1
-                os._exit(int(large[0]))
-            large[0] += 1
+                found = int(large.max())
+                large.fill_(-1)
+                os._exit(found)
+            large += 1
             os.eventfd_write(gate, 1)
-            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == value and large[1] == 1
+            assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == (failure or value)
+            assert large.min() == value + 1 and is_shared(large)
 
-    in_killed_process(node, fork)
+    in_killed_process(node, use)

@@ -29,7 +29,6 @@ exec(KEEPS)
 @resilient.train
 def main(job):
     job.protect(state=resilient.State(count=0))
-    assert not keeps(), "the first tensors would leave holes when they move into the arena"
     job.commit()
     found = {"rank": keeps()}
     of_rank = resident_bytes()

@@ -112,8 +112,6 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         wait_at_gate((ARGS.out / "open").exists)
     if kind == "full":
         torch.empty(1 << 39, dtype=torch.uint8, device=job.device)
-    if "wild" in kind:
-        local_tensor(next(iter(job._call.context.protected.live.tensors().values()))).data[0] += 1
     if kind.endswith("assert"):
         assert_on_device(torch.zeros(1, device=job.device))
         torch.cuda.synchronize()
@@ -156,7 +154,10 @@ def main(job: resilient.Job) -> None:
         torch.manual_seed(50 + job.rank)
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     if is_new and job.generation and (arena := job._call.context.protected.context.arena):
-        note("copied-bytes", f"{arena.moved_bytes + sum(LARGE_RECEIVED)}")
+        # The set-up has filled these small parameters, so they keep their addresses.
+        params = [local_tensor(param) for param in model.parameters()]
+        kept = sum(p.untyped_storage().nbytes() for p in params if p.nbytes >= MIN_BLOCK_BYTES)
+        note("copied-bytes", f"{arena.entered_bytes - kept + sum(LARGE_RECEIVED)}")
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
     job._call.steps.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
@@ -184,6 +185,7 @@ def main(job: resilient.Job) -> None:
                     for average, param in pairs:
                         average.lerp_(param, 0.1)
             fault(job, "end")
+    note("shares-memory", str("resilient-arenas" in Path("/proc/self/maps").read_text()))
     tensors = nn.ModuleDict(modules).state_dict()
     tensors |= {f"momentum {i}": its["momentum"] for i, its in enumerate(optimizer.state.values())}
     state = {name: getattr(its, "to_local", its.detach)() for name, its in tensors.items()}

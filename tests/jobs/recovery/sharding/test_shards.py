@@ -19,7 +19,7 @@ pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("shard_script.py")
 NO_COPIES, ALL_COPIES = "--memory-checkpoint-every=0", "--memory-checkpoint-every=1"
-LARGE = "--hidden=1001"  # the weights move into the arena, and one shard has padding
+LARGE = "--hidden=1001"  # the weights lie in the arena, and one shard has padding
 
 
 @pytest.fixture
@@ -69,7 +69,7 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
 
 
 def large_bytes_copied(run: Run) -> list[int]:
-    """Return how much of its large tensors each replacement has received or copied."""
+    """Return how much each replacement has received, or has copied of its optimizer state."""
     return list(map(int, (run.out / "copied-bytes").read_text().split()))
 
 
@@ -79,15 +79,15 @@ def test_a_shard_outlives_its_process(launch, whole):
     run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
     assert [point["step"] for point in resume_points_of(run)] == [3, 5, 7, 9]
     assert large_bytes_copied(run) == [0] * 5
+    assert (run.out / "shares-memory").read_text().split() == ["True"] * 2
 
 
 @pytest.mark.parametrize(("replicas", "num_ranks"), [("ddp", 2), slow("hsdp", 4)])
-def test_a_replica_vouches_for_the_memory_of_a_dead_rank(launch, whole, replicas, num_ranks):
-    faults = ("next-kill:batch:0:3", "next-wild-kill:batch:0:5", "next-kill:batch:0:11")
+def test_a_rank_with_a_replica_has_no_arena(launch, whole, replicas, num_ranks):
     more = LARGE, f"--replicas={replicas}"
-    run = broken(launch, whole, num_ranks, *faults, more=more, copies=NO_COPIES)
-    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 11]
-    assert list(map(bool, large_bytes_copied(run))) == [False, True, False]
+    run = broken(launch, whole, num_ranks, "next-kill:batch:0:5", more=more, copies=NO_COPIES)
+    assert [point["step"] for point in resume_points_of(run)] == [5]
+    assert (run.out / "shares-memory").read_text().split() == ["False"] * num_ranks
 
 
 def test_a_single_rank_repeats_no_step(launch, whole):
