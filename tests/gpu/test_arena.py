@@ -105,7 +105,7 @@ def test_a_seal_is_void_until_the_gpu_has_reached_it(python):
 def test_no_memory_leaks_and_no_address_changes(python):
     python(f"""{SET_UP}
         in_killed_process(node, lambda arena: sealed(arena, begin(arena)))
-        early = torch.zeros(MIB, device=gpu)  # it is in no expandable segment
+        early = torch.zeros(5 * MIB, device=gpu)  # it is in no expandable segment
         arena, with_orphan = module.Arena(node), free_bytes()
         assert all(tensor.eq(1).all() for tensor in map(arena.open(LABEL).tensors.get, "0123"))
         node.distrust(lambda record: True)

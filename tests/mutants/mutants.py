@@ -108,6 +108,13 @@ MUTANTS = {
         new="not has_own",
         killer="tests/components/state/test_transfer.py::test_the_newest_record_reaches_its_rank",
     ),
+    "a fork without Python's hooks shares the arena": Mutant(
+        "resilient/state/blocks/host.py",
+        old="_advise(pages, mmap.MADV_DONTFORK)",
+        new="pass",
+        killer="tests/components/state/places/test_arena.py::"
+        "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
+    ),
     "the files of a checkpoint get no fsync": Mutant(
         "resilient/state/places/checkpoint_writer.py",
         old="os.fsync(file.fileno())",

@@ -291,7 +291,7 @@ class _Forks:
         try:
             if self._passing and not self._has_current_copy():
                 self._make_copy()
-        except (OSError, MemoryError) as error:
+        except BaseException as error:  # Python would ignore it, and the copy may be an old one
             self.drop_copy()
             say(
                 "a forked child ends with SIGSEGV if it uses the parameters or the optimizer "

@@ -22,7 +22,7 @@ from resilient.protocol.arenas import NodeArenas, start_of
 from resilient.protocol.model import StateCopy
 from resilient.state.blocks import host
 from resilient.state.blocks.storages import is_own_memory
-from resilient.state.objects.fills import take_over
+from resilient.state.objects.fills import Fills, Record, take_over
 from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
@@ -105,6 +105,23 @@ def test_each_successor_trains_in_the_same_memory(node):
     read = Arena(node).open(LABEL).tensors
     assert_equal(read, tensors())
     assert not is_own_memory(read["large"])
+
+
+def test_a_parameter_without_memory_takes_a_block_and_keeps_it(node):
+    def restore(arena: Arena) -> None:
+        old = sealed(arena, {"large": tensors()["large"]})["large"]
+        record: Record = {}
+        for _ in range(2):  # the second call puts the fill off
+            torch.manual_seed(0)
+            (fills := Fills(record, puts_off=True)).begin()
+            fills.end([new := torch.empty_like(old).normal_()], allocates=False)
+            take_over(new, old)
+            fills.close(is_restored=True)
+        del old
+        assert_equal(sealed(arena, {"large": new})["large"], tensors()["large"])
+        assert is_shared(new) and arena.entered_bytes == LARGE_BYTES
+
+    in_killed_process(node, restore)
 
 
 def test_the_arena_of_a_living_process_is_neither_offered_nor_freed(node):
@@ -289,7 +306,7 @@ def break_the_hook() -> None:
         (break_the_hook, os.fork, os.EX_OSERR),
         (lambda: None, ctypes.PyDLL(None).fork, -signal.SIGSEGV),
     ],
-    ids=["usual", "no addresses", "no memory", "broken hook", "no hooks"],
+    ids=["usual", "no_addresses", "no_memory", "broken_hook", "no_hooks"],
 )
 def test_a_forked_child_has_the_values_of_its_moment_or_none(node, hinder, fork, failure):
     def use(arena: Arena) -> None:
