@@ -65,7 +65,7 @@ def column_sums(words: Tensor, width: int) -> Tensor:
 
 def _sum_with_numpy(rows: Tensor) -> Tensor:
     """Return `rows.sum(0)`. On one core, NumPy is three times as fast if the rows are long."""
-    # After `rows.numpy()`, the storage could neither be marked nor move.
+    # After `rows.numpy()`, the storage could neither be marked nor enter an arena.
     address = rows.const_data_ptr()  # type: ignore[attr-defined]
     data: Any = (ctypes.c_int64 * rows.numel()).from_address(address)
     matrix, width = numpy.frombuffer(data, numpy.int64).reshape(rows.shape), rows.size(1)

@@ -49,6 +49,9 @@ class Watch:
     A device reads its tensors in the order of its current stream. The checksums take at most 16 kB
     of its memory for each tensor.
 
+    Attributes:
+        on_devices: the bytes of all checksums of each device, on this device; see `place_of`.
+
     Args:
         tensors: by name. Of a DTensor, the part on this rank is watched.
         like: read the dimensions of each tensor in the same order as this watch has done.
@@ -66,11 +69,18 @@ class Watch:
             start = ends.get(device, 0)
             end = ends[device] = start + sum(map(Tensor.numel, checksum))
             self._places[name] = _Place(local.dtype, local.shape, order, device, start, end)
-        self._sums = {device: torch.cat(some) for device, some in pieces.items()}
+        self.on_devices = {device: torch.cat(some) for device, some in pieces.items()}
+        self._sums = dict(self.on_devices)
         self._to_host = ToHost()
 
     def __contains__(self, name: str) -> bool:
         return name in self._places
+
+    def place_of(self, name: str, local: Tensor) -> tuple[int, int] | None:
+        """Return the start and the end of a checksum in `on_devices`, if a new watch would read
+        this tensor in the same way as this watch has read its namesake."""
+        place, form = self._places.get(name), (local.dtype, local.shape, _order_of(local))
+        return place[-2:] if place and place[:4] == (*form, local.device) else None
 
     def written(self, tensors: Mapping[str, Tensor]) -> set[str]:
         """Return the names of those tensors that do not have the bits of their watched namesakes.

@@ -26,14 +26,14 @@ from contextlib import ExitStack, suppress
 from ctypes import c_int, c_int64, c_size_t, c_ulong, c_void_p
 from functools import partial
 from operator import methodcaller
-from weakref import WeakSet, finalize
+from weakref import WeakSet
 
 import torch
 from torch import UntypedStorage
 
 from resilient.host_memory import free_memory_bytes
 from resilient.protocol.arenas import NodeArenas
-from resilient.state.blocks.storages import Block, Span, exchange, rounded_up
+from resilient.state.blocks.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.stderr import say
 
 HOST = torch.device("cpu")
@@ -132,7 +132,7 @@ def block_around(node: NodeArenas, after: int, storage: UntypedStorage) -> HostB
     if not pages:
         raise OSError("it has no whole page")
     allocation = block.storage()  # after the exchange, this one owns the memory
-    finalize(block, _give_back, pages, allocation).atexit = False
+    after_last_use(block, _give_back, pages, allocation)
     exchange(storage, allocation)
     try:
         block.share(pages)
@@ -148,7 +148,7 @@ def open_block(node: NodeArenas, span: Span) -> HostBlock:
     pages = _map_file(node.fd, span.pages.start, len(span.pages) * span.page_bytes)
     block = HostBlock(node, span, pages.start + span.start % span.page_bytes)
     block.shared = pages
-    finalize(block, _libc.munmap, pages.start, len(pages)).atexit = False
+    after_last_use(block, _libc.munmap, pages.start, len(pages))
     return block
 
 

@@ -113,11 +113,16 @@ def rounded_up(number: int, unit: int) -> int:
     return number + -number % unit
 
 
-def when_freed(value: object, function: Callable[..., object], *arguments: Any) -> None:
-    """Call a function after the last use of a value, but not in a child, nor at the exit."""
-    pid = os.getpid()
-    call = finalize(value, lambda: pid == os.getpid() and function(*arguments))
+def after_last_use(value: object, function: Callable[..., object], *arguments: Any) -> None:
+    """Call a function after the last use of a value, but not at the exit."""
+    call = finalize(value, function, *arguments)
     call.atexit = False
+
+
+def when_freed(value: object, function: Callable[..., object], *arguments: Any) -> None:
+    """Do the same as `after_last_use`, but not in a child."""
+    pid = os.getpid()
+    after_last_use(value, lambda: pid == os.getpid() and function(*arguments))
 
 
 @functools.cache

@@ -53,7 +53,7 @@ class Sealing:
     def _seal(self, arena: Arena, committed: CommittedState) -> None:
         live, snapshot = self._live, committed.snapshot
         with unobserved(), torch.inference_mode(False), torch.no_grad():
-            arena.seal(live.label_of(snapshot, "arena"), live.part_of(snapshot))
+            arena.seal(live.label_of(snapshot, "arena"), live.part_of(snapshot), committed.watch)
         committed.is_sealed, self._num_failures = True, 0
 
     def _fail(self, error: Exception) -> None:

@@ -38,7 +38,7 @@ from resilient.state.blocks.storages import block_of, exchange
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS
-from resilient.torch_private.tensors import local_tensor
+from resilient.torch_private.tensors import local_tensor, mark_memory, take_marks
 
 Record = dict[bytes, bytes]
 """The state of the generator after each fill, by a hash of the fill and of the state before it."""
@@ -149,6 +149,8 @@ class Fills(TorchFunctionMode):
         for storage, writes in list(_pending.items()):
             if writes or allocates:
                 _make_up(storage)
+        for storage in set(_unread).difference(_pending):
+            _make_up(storage)
         _unread.clear()
         _unread.update(unused)
 
@@ -175,7 +177,17 @@ class Fills(TorchFunctionMode):
                 handle = self._fill if name in _FILLS else _put_off
                 if (result := handle(name, func, tensor, args[1:], options)) is not None:
                     return result
-        return _run(name, func, args, kwargs)
+        result = _run(func, args, kwargs)
+        if name == "empty":
+            self._note_new(result, kwargs)
+        return result
+
+    def _note_new(self, tensor: Tensor, kwargs: Any) -> None:
+        """Note an empty tensor. Its mark shows if code that no mode sees asks for its address."""
+        if self._known and "out" not in kwargs:
+            with unobserved():
+                if _is_large(tensor) and not tensor.is_pinned() and mark_memory(tensor):
+                    _unread.add(tensor.untyped_storage())
 
     def _note_use_of_watched(self, args: Any, kwargs: Any) -> None:
         if self._watched and not self._has_used_watched:
@@ -200,7 +212,7 @@ class Fills(TorchFunctionMode):
         def write(target: Tensor) -> None:
             func(target, *args, **kwargs, generator=torch.Generator(device).set_state(before))
 
-        if key in self._known and (storage in _pending or (storage in _unread and _covers(tensor))):
+        if key in self._known and (storage in _pending or _is_new(tensor)):
             _add_write(tensor, write)
             generator.set_state(torch.frombuffer(bytearray(self._known[key]), dtype=torch.uint8))
         else:
@@ -240,16 +252,18 @@ def try_out() -> None:
     _unread.clear()
 
 
-def _run(name: str, func: Any, args: Any, kwargs: Any) -> Any:
+def _run(func: Any, args: Any, kwargs: Any) -> Any:
     """Run a call that is not put off, after making up for the writes to the tensors it uses."""
     for used in _tensors_in((args, kwargs)) if _unread else ():
         storage = _storage_of(used)
         for its in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
             _make_up(its)
-    result = func(*args, **kwargs)
-    if name == "empty" and "out" not in kwargs and _is_large(result) and not result.is_pinned():
-        _unread.add(result.untyped_storage())
-    return result
+    return func(*args, **kwargs)
+
+
+def _is_new(tensor: Tensor) -> bool:
+    """Return whether nothing has used or exported the memory of a tensor. This ends its mark."""
+    return tensor.untyped_storage() in _unread and _covers(tensor) and all(take_marks([tensor]))
 
 
 def _put_off(name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor | None:
@@ -308,6 +322,8 @@ def _make_up(storage: UntypedStorage) -> None:
         with unobserved():
             swap_memory(storage, _new_memory(storage.nbytes(), storage.device, _pending[storage]))
         del _pending[storage]
+    elif storage in _unread:
+        storage.data_ptr()  # this removes the mark, which a parallel kernel would refuse
     _unread.discard(storage)
 
 

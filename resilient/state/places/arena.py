@@ -4,16 +4,17 @@ Only a rank without a replica does this. The agent holds the pages of each large
 address the script trains on; see blocks/storages.py. Each commit copies the other tensors into the
 arena. A description at the start of the arena says where each tensor is.
 
-**The values in an arena are used only after a checksum has shown that they are right.** A seal
-alone proves nothing, because a script may write to a tensor at any time. `unseal` only saves an
-attempt that would fail. A GPU writes the checksums in the order of its stream, together with a
-number that only this seal has. So the host need not wait, and the seal is void until the GPU is
-there.
+**The values in an arena are used only after checksums have shown that they are those of the
+commit.** A seal alone proves nothing, because a script may write to a tensor at any time. `unseal`
+only saves an attempt that would fail. The checksums come from the `Watch` of the commit. A GPU
+copies them in the order of its stream, and then writes a number that only this seal has. So the
+host need not wait, and the seal is void until the GPU is there.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import time
 import zlib
 from collections import Counter
@@ -33,10 +34,10 @@ from resilient.state.blocks import gpu, host, storages
 from resilient.state.blocks.host import HOST
 from resilient.state.blocks.storages import Block, Span, block_of, rounded_up
 from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.fingerprint import NUM_SUMS, column_sums
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part
-from resilient.state.snapshot import Tensors, local_of, same_bits
+from resilient.state.snapshot import Tensors
+from resilient.state.watch import Watch
 from resilient.torch_private.interception import plain_storage, use_expandable_segments
 from resilient.torch_private.names import ARENA
 
@@ -48,6 +49,7 @@ MAX_COPIED_BYTES = 64 << 20
 
 _DESCRIPTION_BYTES = 1 << 32  # the blocks begin after this room
 _MIN_FILLED = 0.8  # the rest of a storage is taken for padding
+_ALL_COPIES = ""  # the name under which the block of the copies is watched
 _ALIGNMENT = 16  # of the copied tensors: the largest itemsize
 
 
@@ -67,21 +69,21 @@ class _OnDevice(NamedTuple):
     """The content of an arena on one device.
 
     Attributes:
-        names: of the tensors that lie in their own blocks.
-        copies: the `Span.start` of the block with the copies of the other tensors.
-        sums: that of the block with the checksums of those tensors, and then of these copies.
+        copies: the `Span.start` of the block with the tensors that have no block of their own.
+        sums: that of a block with the 8 bytes of the salt, which the checksums follow.
+        checksums: the start and the end in this block, for _ALL_COPIES and for each other tensor.
     """
 
-    names: list[str]
     copies: int
     sums: int
+    checksums: dict[str, tuple[int, int]]
 
 
 class _Description(msgspec.Struct, frozen=True, array_like=True):
     """The content of an arena.
 
     Attributes:
-        salt: the number that was added to the checksums of this seal.
+        salt: a number that only this seal has.
     """
 
     blocks: list[Span]
@@ -103,41 +105,40 @@ class _Content(NamedTuple):
         flat = _flat(self.blocks[place.block], dtype_of(entry.dtype))
         return flat.as_strided(entry.local_shape, place.stride, place.storage_offset)
 
-    def in_blocks(self) -> list[str]:
-        return [name for device in self.description.devices for name in device.names]
-
     def part(self) -> Part:
         """Return the part. Its copied tensors are copied again, so that their block can go."""
         description = self.description
         tensors = {name: self.tensor(name) for name in description.manifest.entries}
-        tensors |= {name: tensors[name].clone() for name in tensors.keys() - self.in_blocks()}
+        copied = set(tensors).difference(*(device.checksums for device in description.devices))
+        tensors |= {name: tensors[name].clone() for name in copied}
         return Part(description.manifest, description.metadata, tensors)
 
-    def checksums(self, device: _OnDevice, tensors: Tensors) -> tuple[Tensor, Tensor]:
-        """Return the stored checksums of a device, and those with these tensors in the blocks."""
-        copies = _flat(self.blocks[device.copies], torch.uint8)
-        now = torch.cat([*(_sums_of(tensors[name]) for name in device.names), _sums_of(copies)])
-        return _flat(self.blocks[device.sums], now.dtype), now.add_(self.description.salt)
-
-    def matches(self, tensors: Tensors) -> bool:
-        devices = self.description.devices
-        return all(torch.equal(*self.checksums(device, tensors)) for device in devices)
-
     def is_intact(self) -> bool:
-        return self.matches({name: self.tensor(name) for name in self.in_blocks()})
+        """Return whether all tensors have the checksums of this seal. This reads them once."""
+        for device in self.description.devices:
+            sums = _flat(self.blocks[device.sums], torch.uint8)
+            stored = sums.to(HOST, copy=True).numpy().tobytes()
+            tensors = {name: self.tensor(name) for name in device.checksums.keys() - {_ALL_COPIES}}
+            tensors[_ALL_COPIES] = _flat(self.blocks[device.copies], torch.uint8)
+            expected = {name: stored[start:end] for name, (start, end) in device.checksums.items()}
+            has_salt = int.from_bytes(stored[:8], sys.byteorder) == self.description.salt
+            if not has_salt or Watch(tensors).checksums() != expected:
+                return False
+        return True
+
+
+class _Bytes(NamedTuple):
+    """A block that each commit writes, with a tensor of its bytes."""
+
+    data: Tensor
+    block: Block
 
 
 class _Copies(NamedTuple):
-    """The blocks that a commit writes on one device. They are replaced only if `form` changes.
-
-    Attributes:
-        memory: keeps the bytes of both blocks.
-    """
+    """The copied tensors of one device. Their block is replaced only if `form` changes."""
 
     form: object
-    block: Block
-    sums: Block
-    memory: list[Tensor]
+    memory: _Bytes
     locations: dict[str, _Location]
     views: list[Tensor]
 
@@ -163,8 +164,8 @@ class Arena:
         self._record = ArenaRecord()
         self._blocks: WeakSet[Block] = WeakSet()  # those that the agent holds
         self._sealed: _Content | None = None
-        self._sealed_tensors: Tensors = {}  # those in blocks
         self._copies: dict[torch.device, _Copies] = {}
+        self._sums: dict[torch.device, _Bytes] = {}
         # The large tensors that the last call of `take_in` has found outside of the arena.
         self._outside_names: set[str] = set()
         self._outside: WeakSet[UntypedStorage] = WeakSet()
@@ -239,7 +240,7 @@ class Arena:
         if self._index is None or not self._record.pid:
             return
         self.unseal()
-        self._copies, self._outside_names = {}, set()
+        self._copies, self._sums, self._outside_names = {}, {}, set()
         self._tried.clear()
         with suppress(OSError):  # there is no memory now, so the next commit tries again
             for block in list(self._blocks):
@@ -282,8 +283,8 @@ class Arena:
 
     # ------------------------------------------------------------ sealing
 
-    def seal(self, label: StateCopy, part: Part) -> None:
-        """Bring a part into the arena, and seal it with its checksums. This reads all bytes once.
+    def seal(self, label: StateCopy, part: Part, watch: Watch) -> None:
+        """Bring a part into the arena, and seal it. No large tensor of the watch is read again.
 
         Raises:
             CheckpointError: as for `take_in`, or too much would have to be copied.
@@ -298,40 +299,29 @@ class Arena:
         copied = {name: tensor for name, tensor in tensors.items() if name not in locations}
         self._check_copied(copied)
         blocks, devices = {block.span.start: block for block in by_name.values()}, []
+        salt = time.monotonic_ns()
         for device in {HOST, self._device}:
-            names = [name for name, block in by_name.items() if block.device == device]
-            on_device = {name: tensor for name, tensor in copied.items() if tensor.device == device}
-            copies = self._copy(device, on_device, len(names) + 1)
-            devices.append(_OnDevice(names, copies.block.span.start, copies.sums.span.start))
+            copies = self._copy(device, {k: t for k, t in copied.items() if t.device == device})
+            large = {name: tensors[name] for name, b in by_name.items() if b.device == device}
+            watched = large | {_ALL_COPIES: copies.memory.data}
+            sums, checksums = self._store_checksums(device, watched, watch, salt)
+            devices.append(_OnDevice(copies.memory.block.span.start, sums.span.start, checksums))
             locations |= copies.locations
-            blocks |= {block.span.start: block for block in (copies.block, copies.sums)}
-        spans = [block.span for block in blocks.values()]
-        description = _Description(spans, locations, devices, *part[:2], time.monotonic_ns())
-        content = _Content(description, blocks)
-        for sums in devices:
-            Tensor.copy_(*content.checksums(sums, tensors))
+            blocks |= {block.span.start: block for block in (copies.memory.block, sums)}
         for block in blocks.values():
             block.flush()
+        spans = [block.span for block in blocks.values()]
+        description = _Description(spans, locations, devices, *part[:2], salt)
         self._publish(label, description)
-        self._sealed, self._sealed_tensors = content, {name: tensors[name] for name in by_name}
+        self._sealed = _Content(description, blocks)
 
     def unseal(self) -> None:
         """Remove the seal, because the tensors are about to change, or are not needed any more."""
         if self._record.is_sealed:
             self._node.unseal(self._own_index())
             self._record = self._record._replace(is_sealed=False)
-            self._sealed, self._sealed_tensors, self.adopted = None, {}, []
+            self._sealed, self.adopted = None, []
         host.drop_copy_for_children()
-
-    def has_changed(self, tensors: Tensors) -> bool:
-        """Return whether there is a seal, and these tensors of its part have other values."""
-        if (sealed := self._sealed) is None:
-            return False
-        now = {name: local_of(tensor) for name, tensor in tensors.items()}
-        for name in now.keys() - sealed.in_blocks():
-            if not same_bits(now[name].to((then := sealed.tensor(name)).device), then):
-                return True
-        return not sealed.matches(self._sealed_tensors | now)
 
     def is_sealed(self) -> bool:
         """Return whether another process could take the part over if this one ended now."""
@@ -346,29 +336,53 @@ class Arena:
             reason = self._tried.get(tensors[name].untyped_storage(), otherwise)
             raise CheckpointError(f"{name} stays outside of the arena, because {reason}")
 
-    def _copy(self, device: torch.device, tensors: Tensors, num_checksums: int) -> _Copies:
-        form = num_checksums, [(name, t.dtype, t.shape) for name, t in tensors.items()]
+    def _copy(self, device: torch.device, tensors: Tensors) -> _Copies:
+        form = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
         if device not in self._copies or self._copies[device].form != form:
             self._copies.pop(device, None)  # frees its memory
             sizes = [rounded_up(tensor.nbytes, _ALIGNMENT) for tensor in tensors.values()]
-            data, block = self._new_bytes(device, sum(sizes) + _ALIGNMENT)
-            words, sums = self._new_bytes(device, num_checksums * NUM_SUMS * 8)
-            pairs = zip(data[: sum(sizes)].split_with_sizes(sizes), tensors.values(), strict=True)
+            memory = self._new_bytes(device, sum(sizes) + _ALIGNMENT)
+            rooms = memory.data[: sum(sizes)].split_with_sizes(sizes)
+            pairs = zip(rooms, tensors.values(), strict=True)
             views = [room[: t.nbytes].view(t.dtype).view(t.shape) for room, t in pairs]
-            places = [_Location.of(view, block) for view in views]
+            places = [_Location.of(view, memory.block) for view in views]
             locations = dict(zip(tensors, places, strict=True))
-            self._copies[device] = _Copies(form, block, sums, [data, words], locations, views)
+            self._copies[device] = _Copies(form, memory, locations, views)
         if tensors:
             torch._foreach_copy_(self._copies[device].views, list(tensors.values()))
         return self._copies[device]
 
-    def _new_bytes(self, device: torch.device, num_bytes: int) -> tuple[Tensor, Block]:
+    def _store_checksums(
+        self, device: torch.device, tensors: Tensors, watch: Watch, salt: int
+    ) -> tuple[Block, dict[str, tuple[int, int]]]:
+        """Write the checksums of some tensors of a device, and return their block and places.
+
+        Only the tensors that the watch of the commit lacks are read, such as large buffers.
+        """
+        places: dict[str, tuple[int, int]] = {}
+        pieces, size = [], 8
+        others = {name: t for name, t in tensors.items() if watch.place_of(name, t) is None}
+        for source in watch, Watch(others):
+            if (piece := source.on_devices.get(device)) is not None:
+                for name, tensor in tensors.items():
+                    if name not in places and (place := source.place_of(name, tensor)):
+                        places[name] = size + place[0], size + place[1]
+                pieces.append(piece)
+                size += len(piece)
+        if device not in self._sums or len(self._sums[device].data) != size:
+            self._sums[device] = self._new_bytes(device, size)
+        data, block = self._sums[device]
+        torch.cat(pieces, out=data[8:])
+        data[:8].view(torch.int64).fill_(salt)
+        return block, places
+
+    def _new_bytes(self, device: torch.device, num_bytes: int) -> _Bytes:
         try:
             data = torch.zeros(num_bytes, dtype=torch.uint8, device=device)
         except RuntimeError as error:
             raise OSError(f"{device} has no memory for {num_bytes} bytes") from error
         create = host.block_beside if device == HOST else gpu.block_around
-        return data, self._add(create, data.untyped_storage())
+        return _Bytes(data, self._add(create, data.untyped_storage()))
 
     def _publish(self, label: StateCopy, description: _Description) -> None:
         os.pwrite(self._node.fd, data := encode(description), start_of(self._own_index()))
@@ -413,7 +427,6 @@ class Arena:
             if adopts and self._claim(index, record._replace(pid=os.getpid())):
                 self._own(index, record, content.blocks)
                 self._sealed, self.adopted = content, [label]
-                self._sealed_tensors = {name: content.tensor(name) for name in content.in_blocks()}
             return content.part()
         raise CheckpointMissing(f"shard {label.shard} {problem}", step=label.step)
 
@@ -456,14 +469,6 @@ class Arena:
     def sweep(self, is_needed: Callable[[StateCopy], bool]) -> None:
         """Free the arenas of dead processes, except for the orphans that are still needed."""
         self._node.sweep(is_needed)
-
-
-def _sums_of(tensor: Tensor) -> Tensor:
-    """Return the NUM_SUMS words of the checksum of a tensor. This does not wait for a GPU."""
-    data = local_of(tensor).contiguous().view(-1).view(torch.uint8)
-    if data.numel() % 8 or data.storage_offset() % 8:
-        data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
-    return column_sums(data.view(torch.int64), NUM_SUMS)
 
 
 def _held_block(storage: UntypedStorage) -> Block | None:

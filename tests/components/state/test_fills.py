@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.utils.dlpack import to_dlpack
 
 from resilient.state.objects import fills
 from resilient.state.objects.fills import Fills, Record, pending_writes, take_over
@@ -249,6 +250,17 @@ def test_an_unread_parameter_and_its_views_take_the_old_memory_once(allocates: b
     assert torch.equal(new, values) and torch.equal(other, values)
     del new, flat
     assert torch.equal(old, values)  # a second fault may come before the old state is forgotten
+
+
+def test_an_empty_tensor_keeps_its_memory_if_unseen_code_has_its_address():
+    def set_up() -> tuple[Tensor, Tensor]:
+        view = torch.from_dlpack(to_dlpack(tensor := torch.empty(WIDTH, WIDTH)))
+        return tensor.normal_(), view
+
+    with call(record_of(set_up)):
+        tensor, view = set_up()
+        assert pending_writes(tensor) is None
+    assert tensor.data_ptr() == view.data_ptr()
 
 
 def test_a_parameter_that_was_received_in_place_keeps_its_memory():

@@ -10,6 +10,7 @@ import threading
 import traceback
 import weakref
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import psutil
@@ -27,6 +28,7 @@ from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
 from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.state.watch import Watch
 from resilient.torch_private.tensors import mark_memory, take_marks
 from tests.support.waiting import wait_until
 
@@ -69,7 +71,7 @@ def tensors() -> Tensors:
 
 
 def sealed(arena: Arena, state: Tensors) -> Tensors:
-    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)))
+    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), Watch(state))
     return state
 
 
@@ -114,7 +116,7 @@ def test_a_parameter_without_memory_takes_a_block_and_keeps_it(node):
         for _ in range(2):  # the second call puts the fill off
             torch.manual_seed(0)
             (fills := Fills(record, puts_off=True)).begin()
-            fills.end([new := torch.empty_like(old).normal_()], allocates=False)
+            fills.end([new := torch.empty(old.shape).normal_()], allocates=False)
             take_over(new, old)
             fills.close(is_restored=True)
         del old
@@ -157,17 +159,18 @@ def test_a_doubtful_arena_is_refused_and_freed(node, damage):
     assert not node.records() and used_bytes(node) < 100_000
 
 
-def test_a_survivor_notices_other_values_but_not_other_memory(node):
-    def check(arena: Arena) -> None:
-        state = sealed(arena, tensors())
-        assert not arena.has_changed(state) and not arena.has_changed(tensors())
-        for name in ("small", "large"):
-            assert arena.has_changed(state | {name: state[name] + 1})
-            state[name].data[1] += 1
-            assert arena.has_changed(state)
-            sealed(arena, state)
+@pytest.mark.parametrize("is_watched", [False, True])
+def test_a_seal_has_the_checksums_of_the_commit_and_reads_only_the_rest(node, is_watched):
+    def write_and_seal(arena: Arena) -> Tensors:
+        state = tensors()
+        watch = Watch(state if is_watched else {"small": state["small"]})
+        state["large"][9000] = -1
+        arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), watch)
+        return state
 
-    in_killed_process(node, check)
+    in_killed_process(node, write_and_seal)
+    with pytest.raises(CheckpointMissing) if is_watched else nullcontext():
+        assert Arena(node).open(LABEL).tensors["large"][9000] == -1
 
 
 def test_a_tensor_in_a_block_takes_marks(node):
