@@ -28,7 +28,7 @@ WIDTH = 1021
 _ROW_BYTES = 8 * WIDTH
 
 
-class _Place(NamedTuple):
+class _WatchedTensor(NamedTuple):
     """The form of a watched tensor, and the place of its checksum.
 
     Attributes:
@@ -58,7 +58,7 @@ class Watch:
     """
 
     def __init__(self, tensors: Mapping[str, Tensor], like: Watch | None = None) -> None:
-        self._places: dict[str, _Place] = {}
+        self._places: dict[str, _WatchedTensor] = {}
         pieces: dict[torch.device, list[Tensor]] = {}
         ends: dict[torch.device, int] = {}
         for name in sorted(tensors):
@@ -68,7 +68,7 @@ class Watch:
             pieces.setdefault(device, []).extend(checksum)
             start = ends.get(device, 0)
             end = ends[device] = start + sum(map(Tensor.numel, checksum))
-            self._places[name] = _Place(local.dtype, local.shape, order, device, start, end)
+            self._places[name] = _WatchedTensor(local.dtype, local.shape, order, device, start, end)
         self.on_devices = {device: torch.cat(some) for device, some in pieces.items()}
         self._sums = dict(self.on_devices)
         self._to_host = ToHost()
@@ -91,8 +91,13 @@ class Watch:
         if not tensors:
             return set()
         alike = {name: tensor for name, tensor in tensors.items() if self._has_form(name, tensor)}
-        now, before = Watch(alike, self).checksums(), self.checksums(alike)
-        return {name for name in tensors if name not in alike or now[name] != before[name]}
+        watch, others = Watch(alike, self), tensors.keys() - alike.keys()
+        if watch._places == self._places and all(
+            torch.equal(sums, self.on_devices[device]) for device, sums in watch.on_devices.items()
+        ):
+            return others  # usually, no checksum has to leave its device
+        now, before = watch.checksums(), self.checksums(alike)
+        return others | {name for name in alike if now[name] != before[name]}
 
     def _has_form(self, name: str, tensor: Tensor) -> bool:
         place, local = self._places.get(name), local_of(tensor)

@@ -78,10 +78,10 @@ class ModuleBuffers(Fields):
     def sort(self, differing: Collection[str]) -> None:
         """Find the constant fields, after the ranks have compared them."""
         if self._watch is None:
-            self._constants = self._bytes_of(self._places.keys() - set(differing))
-            self._watch = Watch(self._by_name(self._constants))
+            self._constants = self._bytes_of(self._places)
         for field in self._changed().union(differing):
             self._constants.pop(field, None)
+        self._watch = Watch(self._by_name(self._constants))
 
     def large_fields(self) -> dict[str, bool]:
         """Return for each field that is too large for a record whether `state_dict()` has it."""

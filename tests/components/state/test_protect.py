@@ -473,6 +473,7 @@ def test_fused_steps_do_not_move_versions_but_are_seen(name):
     protected = Protected()
     run = Run(protected, BUILDS[name]).train(3)
     run.half_step()
+    assert not protected.live.has_step(3), "the hook shows it before anything is read"
     assert protected.state_copies() == ()
 
 
