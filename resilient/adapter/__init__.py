@@ -10,11 +10,11 @@ from resilient.adapter.base import Adapter, CallPlace, check_release
 from resilient.adapter.loop import Loop, OpenSection
 from resilient.devices.timeouts import note as note_timeout
 from resilient.errors import ConfigError
-from resilient.imports import is_script_module
 from resilient.patches import around, patch
 from resilient.private_names import Feature, Names, require
 from resilient.state.gather import gather
-from resilient.state.objects.plain import Attributes, Fields
+from resilient.state.objects.attributes import Attributes
+from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView, Shard
 from resilient.state.objects.values import dump, load
@@ -37,7 +37,6 @@ __all__ = [
     "check_release",
     "dump",
     "gather",
-    "is_script_module",
     "load",
     "note_timeout",
     "patch",

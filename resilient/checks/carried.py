@@ -39,7 +39,7 @@ from resilient.checks.loop_source import (
 )
 from resilient.imports import is_script_module
 from resilient.protocol.check_records import LOST_TENSORS
-from resilient.state.objects.marks import has_tensors, ids_in, mark_of, module_parts
+from resilient.state.objects.marks import glance_at, has_tensors, ids_in, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
 from resilient.torch_private.tensors import version_of
@@ -141,7 +141,7 @@ class CarriedVariables:
         elif self._is_open(value) and (kind is State or is_written(name, loop)):
             return True
         else:
-            mark = mark_of(value, self._is_open)
+            mark = glance_at(value, self._is_open)
         return bool(self._marks.setdefault((loop.lineno, name), mark) != mark)
 
     def _is_open(self, value: Any) -> bool:

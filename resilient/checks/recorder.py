@@ -14,7 +14,7 @@ import math
 import os
 import zlib
 from collections import deque
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import FunctionType, MethodType, ModuleType
 from typing import Any
@@ -26,6 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from resilient.data.contents import checksum_of, leaves_of
@@ -35,13 +36,14 @@ from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
 from resilient.patches import patch
-from resilient.protocol.check_records import Digest, Heading, Role, StepRecord, Trial
+from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, Trial
 from resilient.state.fingerprint import checksums_of
-from resilient.state.objects.marks import MAX_COMPARED, attributes_of, mark_of
+from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import Shard, derived_ids, shards_in
 from resilient.state.objects.values import is_generator
+from resilient.state.objects.walk import Fate, Verdict, attributes_of
 from resilient.state.small.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
@@ -51,6 +53,7 @@ NUM_COLUMNS = 7
 _WITHOUT_STATE = (type, ModuleType, FunctionType, MethodType, DataLoader)
 _KNOWN_ATTRIBUTES = frozenset({*vars(nn.Module()), "state", "param_groups"})
 """Attributes of modules and optimizers whose content has other roles."""
+_KEPT = Verdict(Fate.REFERENCE, "a replica or a checkpoint has these tensors")
 _MAX_DEPTH = 20
 _TF32_EPSILON = 2.0**-10
 _inputs: dict[int, list[int]] = {}
@@ -138,7 +141,7 @@ class Recorder:
         """Return the states of the global generators, and of those in the protected objects."""
         objects = self._objects.values()
         parts = [*objects, *(part for its in objects for part in attributes_of(its).values())]
-        return self._generators.read(), [mark_of(its) for its in parts if is_generator(its)]
+        return self._generators.read(), [glance_at(its) for its in parts if is_generator(its)]
 
     def _draws_random_numbers(self, loader: DataLoader) -> bool:
         if is_stream(loader.dataset):
@@ -211,6 +214,26 @@ class Recorder:
     def _write(self, line: Heading | StepRecord) -> None:
         with open(self._path, "ab") as file:
             file.write(msgspec.json.encode(line) + b"\n")
+
+    def write_paths(self, of_rank: Iterable[tuple[str, Verdict]]) -> None:
+        """Write the fate of each path. `of_rank` has the result of `RankState.fates`."""
+        verdicts = dict(of_rank)
+        for name, value in self._objects.items():
+            if isinstance(value, Replicated) and not isinstance(value, JobLoader):
+                continue  # it belongs to the runtime
+            if isinstance(value, nn.Module):
+                verdicts[f"{name}.parameters()"] = _KEPT
+                verdicts[f"{name}.buffers()"] = Verdict(Fate.COPIED, "they are state as a whole")
+            elif isinstance(value, Optimizer):
+                verdicts[f"{name}.state"] = _KEPT
+                verdicts[f"{name}.param_groups"] = Verdict(Fate.COPIED, "they are state as a whole")
+            elif isinstance(value, (Protectable, LRScheduler, torch.amp.GradScaler)):
+                verdicts[name] = Verdict(Fate.COPIED, "its state_dict() decides")
+                if isinstance(value, Protectable) and value.tensors():
+                    verdicts[f"{name}.tensors()"] = _KEPT
+        rows = [(path, fate.value, reason) for path, (fate, reason) in verdicts.items()]
+        with open(os.path.join(os.path.dirname(self._path), PATHS), "wb") as file:
+            file.write(msgspec.json.encode(rows))
 
     def close(self) -> None:
         """Remove the hooks, because `job.build` may use the modules again."""
@@ -304,7 +327,7 @@ def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[t
     elif value is None or isinstance(value, (int, float, str, numpy.ndarray, numpy.generic)):
         yield from _parts(path, value)
     elif is_generator(value):
-        yield path, repr(mark_of(value))
+        yield path, repr(glance_at(value))
     elif depth < _MAX_DEPTH and not isinstance(value, (*_WITHOUT_STATE, Fields, Replicated, Shard)):
         for key, part in _all_parts(value, is_given=not depth).items():
             if id(part) not in seen:

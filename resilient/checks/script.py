@@ -22,11 +22,12 @@ from torch.optim.swa_utils import AveragedModel
 from resilient.checks.carried import CarriedVariables
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.state.objects.marks import OPAQUE, items_of
+from resilient.state.objects.marks import items_of
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.objects.plain import Fields, State
 from resilient.state.objects.protectable import Replicated
 from resilient.state.objects.shard import OptimizerView
+from resilient.state.objects.walk import OPAQUE
 from resilient.stderr import say
 from resilient.torch_private.ddp import comm_hook_states
 from resilient.torch_private.tensors import scale_of

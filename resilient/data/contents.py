@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from resilient.state.objects.marks import ATOMS
+from resilient.state.objects.walk import ATOMS
 
 _MAX_ELEMENTS = 4096
 """A checksum covers at most this number of evenly spaced elements of an array, so it is cheap."""

@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from resilient.state.objects.marks import attributes_of
 from resilient.state.objects.values import is_plain_object
+from resilient.state.objects.walk import attributes_of
 
 NUM_ROWS = 64
 """The number of evenly spaced entries that are read from each column."""

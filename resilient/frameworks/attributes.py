@@ -6,39 +6,29 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
-from torch import Tensor
+from resilient.adapter import Attributes
+from resilient.frameworks.names import packages_of
 
-from resilient.adapter import Attributes, is_script_module
+_BASES = ("builtins", "abc", "typing", "torch")
+
+NAME = "attributes"
+"""The name under which an adapter protects the result of `script_attributes`."""
 
 
-class ScriptAttributes:
-    """The numbers, strings and tensors in public attributes, and containers of these.
+def script_attributes(objects: Iterable[Any], frameworks: tuple[str, ...]) -> Attributes:
+    """Return the attributes of each object whose class does not belong to the framework.
 
     Args:
-        objects: the objects to watch, in the same order in each call of the train function. Those
-            of a library's class are left out.
+        objects: the trainer or its callbacks, in the same order in each call of the train function.
+        frameworks: the packages whose state the adapter restores itself.
     """
-
-    def __init__(self, objects: Iterable[Any]) -> None:
-        self._watched = [
-            (f"{name}.", Attributes(value, _is_wanted))
-            for name, value in by_class(objects).items()
-            if is_script_module(type(value).__module__)
-        ]
-
-    def read(self) -> dict[str, Any]:
-        """Return the attributes that have changed."""
-        return {
-            prefix + name: value
-            for prefix, its in self._watched
-            for name, value in its.read().items()
-        }
-
-    def write(self, values: dict[str, Any]) -> None:
-        """Restore a result of `read`. Other keys are ignored."""
-        for prefix, its in self._watched:
-            own = [key for key in values if key.startswith(prefix)]
-            its.write({key.removeprefix(prefix): values[key] for key in own})
+    known = {*frameworks, *_BASES, "resilient"}
+    owners = {
+        name: value
+        for name, value in by_class(objects).items()
+        if not known.issuperset(packages_of(value))
+    }
+    return Attributes(owners, frameworks)
 
 
 def by_class(objects: Iterable[Any]) -> dict[str, Any]:
@@ -49,15 +39,3 @@ def by_class(objects: Iterable[Any]) -> dict[str, Any]:
         named[f"{name}{counts[name]}"] = value
         counts[name] += 1
     return named
-
-
-def _is_wanted(name: str, value: Any) -> bool:
-    return not name.startswith("_") and type(value) is not bool and _is_plain(value)
-
-
-def _is_plain(value: Any) -> bool:
-    if type(value) in (list, tuple, set):
-        return all(map(_is_plain, value))
-    if type(value) is dict:
-        return all(map(_is_plain, value.values()))
-    return type(value) in (bool, int, float, str, Tensor)

@@ -30,9 +30,12 @@ from transformers.trainer_utils import get_last_checkpoint, has_length
 from resilient.adapter import ConfigError, Fields, Loop, Replicated, around, patch
 from resilient.adapter.data import FrameworkLoader, Normalization, skip_first_draw
 from resilient.frameworks.accelerate import is_early, prepare
-from resilient.frameworks.attributes import ScriptAttributes, by_class
+from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
+
+_PACKAGES = ("transformers", "trl", "tokenizers", "datasets")
+"""This adapter restores the state of these packages. All other classes belong to the script."""
 
 _SUMS = (
     "_total_loss_scalar",
@@ -113,15 +116,11 @@ class _HuggingFaceState(Replicated):
 
 
 class _SumsOfRank(Fields):
-    """The loss and the floating-point operations of this rank since the last log, and what the
-    classes of the script count."""
+    """The loss and the floating-point operations of this rank since the last log."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._values = {"loss": 0.0, "operations": 0.0}
-        callbacks = trainer.callback_handler.callbacks
-        others = [its for its in callbacks if not isinstance(its, ExportableState)]
-        self._attributes = ScriptAttributes([trainer, *others])
 
     def update(self, new_loss: torch.Tensor | float = 0.0) -> None:
         """Take the sums from the trainer. On a GPU, this waits for the device.
@@ -134,14 +133,12 @@ class _SumsOfRank(Fields):
         self._values = {"loss": loss, "operations": float(trainer.current_flos)}
 
     def read(self) -> dict[str, Any]:
-        return self._values | self._attributes.read()
+        return self._values
 
     def write(self, values: dict[str, Any]) -> None:
         self._values = {name: values[name] for name in self._values}
         self._trainer._tr_loss.fill_(values["loss"])
-        self._attributes.write(values)
-        # A subclass has this attribute, too, and it is the integer 0 on a rank that is behind. The
-        # next log gathers it as a tensor, which must have the same type on all ranks.
+        # The next log gathers this number as a tensor, which must have the same type on all ranks.
         self._trainer.current_flos = values["operations"]
 
 
@@ -249,11 +246,14 @@ class HuggingFaceAdapter(TrainerCallback):
         if state.global_step:
             self._skip_to_checkpoint()
         self._state.steps_per_epoch = self._steps_per_epoch
+        callbacks = trainer.callback_handler.callbacks
+        others = [callback for callback in callbacks if not isinstance(callback, ExportableState)]
         objects = {
             **trained_objects(trainer),
             "loader": self._loader,
             "trainer": self._state,
             "sums": self._sums,
+            NAME: script_attributes([trainer, *others], _PACKAGES),
         }
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler

@@ -30,9 +30,12 @@ from resilient.adapter import (
     patch,
 )
 from resilient.adapter.data import skip_first_draw
-from resilient.frameworks.attributes import ScriptAttributes, by_class
+from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
+
+_PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
+"""This adapter restores the state of these packages. All other classes belong to the script."""
 
 
 class _LightningState(Replicated):
@@ -100,15 +103,13 @@ class _LightningState(Replicated):
 
 
 class _RunningMeans(Fields):
-    """The values that this rank has logged in the epoch, whose mean is logged at its end, and what
-    the classes of the script count."""
+    """The values that this rank has logged in the epoch, whose mean is logged at its end."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self._results = trainer.fit_loop.epoch_loop._results
         self._update = patch(self._results, "update_metrics", lambda _: self.update)
         self._restored: dict[str, Any] = {}  # until the trainer has logged the value again
-        self.attributes = ScriptAttributes([])
 
     def _sums(self) -> dict[str, Any]:
         """Return the sum, the number of samples and the options of each value."""
@@ -125,12 +126,11 @@ class _RunningMeans(Fields):
         # A rank that has lost its sums must still know the names, because logging has collectives.
         options = {key: its[2] for key, its in found.items()}
         sums = {key: its[:2] for key, its in found.items()}
-        return {"options": options, "sums": sums, **self.attributes.read()}
+        return {"options": options, "sums": sums}
 
     def write(self, values: dict[str, Any]) -> None:
         sums, options = values["sums"], values["options"]
         self._restored = {key: [*sums.get(key, (0.0, 0)), its] for key, its in options.items()}
-        self.attributes.write(values)
 
     def restore(self) -> None:
         """Give the trainer the values, which it expects to find at the end of the epoch."""
@@ -261,7 +261,6 @@ class LightningAdapter:
         if self._loader is None:
             self._run()  # there is nothing to train
             return
-        self._means.attributes = ScriptAttributes([trainer.lightning_module, *trainer.callbacks])
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         averages = {
             f"callback{i}.{name}": its
@@ -287,6 +286,7 @@ class LightningAdapter:
                 "loader": self._loader,
                 "trainer": self._state,
                 "means": self._means,
+                NAME: script_attributes([trainer.lightning_module, *trainer.callbacks], _PACKAGES),
                 **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
                 **{f"scheduler{i}": its for i, its in enumerate(schedulers)},
                 **({} if scaler is None else {"scaler": scaler}),

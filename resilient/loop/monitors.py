@@ -72,6 +72,8 @@ class Monitors:
             # A kill or a stop comes next. If it interrupted another rank in the last step, this
             # rank could rightly lack a part of its small state, and the result would vary.
             steps.votes.wait_for_all()
+            if trial.lists_paths and generation.rank == 0:
+                recorder.write_paths(self._protected.rank_state.fates())
             if trial.stop_step is not None and steps.step >= trial.stop_step:
                 stop()
             if recorder.last_step + 1 >= trial.num_steps:

@@ -20,6 +20,9 @@ VARIABLE = "RESILIENT_CHECK"
 CUT = "cut"
 """The file with which a rank says that it has ended the train function early."""
 
+PATHS = "paths.json"
+"""The file in which rank 0 lists each path of the protected objects, its fate and the reason."""
+
 LOST_TENSORS = "A fault loses the tensors in "
 """Begins the sentence in which a rank names an unprotected object that no record contains."""
 
@@ -36,6 +39,7 @@ class Trial(msgspec.Struct, frozen=True):
         is_simplified: dropout is off, and BatchNorm normalises each sample by itself. So the
             gradient of a sample does not depend on the rank that computes it.
         stop_step: the job stops before this step, as after `job.stop()`.
+        lists_paths: rank 0 writes the file `PATHS`.
         directory: the place for the records.
     """
 
@@ -44,6 +48,7 @@ class Trial(msgspec.Struct, frozen=True):
     is_seeded: bool = False
     is_simplified: bool = False
     stop_step: int | None = None
+    lists_paths: bool = False
     directory: str = ""
 
 
@@ -131,11 +136,13 @@ class Recording:
         headings: one for each generation that has begun to train.
         steps: for each call of `optimizer.step()`, the records by rank.
         is_cut: the run has ended before the train function would have returned.
+        paths: the rows of the file `PATHS`.
     """
 
     headings: list[Heading]
     steps: list[dict[int, StepRecord]]
     is_cut: bool = False
+    paths: tuple[tuple[str, str, str], ...] = ()
 
 
 def read_recording(*directories: Path) -> Recording:
@@ -162,4 +169,6 @@ def read_recording(*directories: Path) -> Recording:
             num_calls[record.step] += 1
             steps.setdefault((record.step, num_calls[record.step]), {})[rank] = record
     is_cut = (directories[-1] / CUT).exists()
-    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)], is_cut)
+    table = directories[-1] / PATHS
+    paths = tuple(map(tuple, msgspec.json.decode(table.read_bytes()))) if table.exists() else ()
+    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)], is_cut, paths)

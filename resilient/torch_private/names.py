@@ -69,7 +69,8 @@ NEEDED: Names = {
     "torch/distributed/tensor/_api": "_local_tensor _spec",
     "torch/distributed/tensor/_random": "_rng_tracker",
     "torch/distributed/tensor/placement_types": "_StridedShard",
-    "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters",
+    "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters "
+    "_forward_hooks _forward_pre_hooks",
     "torch/optim/optimizer": "_optimizer_step_pre_hooks hooked",
     # waits.py
     "torch:_C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",

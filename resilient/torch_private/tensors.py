@@ -155,6 +155,21 @@ def module_dicts(module: nn.Module) -> tuple[dict[str, Any], dict[str, Any]]:
     return module._parameters, module._modules
 
 
+def forward_hooks(module: nn.Module) -> tuple[dict[int, Any], dict[int, Any]]:
+    """Return the dictionaries with the hooks that run before and after the module's forward."""
+    return module._forward_pre_hooks, module._forward_hooks
+
+
+def derived_attributes(module: nn.Module) -> list[str]:
+    """Return the attributes that torch computes from the parameters in each forward pass."""
+    names = ["_flat_weights", "_flat_weight_refs"] if isinstance(module, nn.RNNBase) else []
+    return names + [
+        getattr(hook, "_tensor_name", getattr(hook, "name", ""))
+        for hook in module._forward_pre_hooks.values()  # of pruning, weight norm and spectral norm
+        if any(kind.__module__.startswith("torch.nn.utils.") for kind in type(hook).__mro__)
+    ]
+
+
 def is_saved(module: nn.Module, name: str) -> bool:
     """Return whether `module.state_dict()` contains the parameter or buffer with this name."""
     return name not in module._non_persistent_buffers_set

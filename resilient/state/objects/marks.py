@@ -1,86 +1,258 @@
-"""Marks, which show cheaply whether an object has changed.
+"""Shows whether an object has changed, without a copy of its content.
 
-Taking a mark only reads memory. It calls no method that the class of an object could define, so it
-cannot load a lazy mapping, for example. It does not wait for a device.
+A `Mark` is exact. One walk finds all containers, arrays and tensors of the object. A later
+comparison then needs no walk: it compares the identities of all elements, and a checksum of each
+array. So it sees a change at any depth, and a write through `.data` or through a view of NumPy.
+
+A *glance* reads only a sample. It may choose a message, or show early what a mark would show later.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 import random
-import threading
-from collections import deque
-from collections.abc import Callable, Sequence
-from concurrent.futures import Executor, Future
-from contextlib import suppress
-from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
+import zlib
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, compress
+from operator import is_not
+from types import MethodType
 from typing import Any
 
 import numpy
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.utils.data import DataLoader
 
-from resilient.imports import is_script_module
-from resilient.torch_private.tensors import version_of
-
-ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-"""The types of values that contain no other value, and cannot change."""
+from resilient.state.fingerprint import checksums_of
+from resilient.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    COPIED,
+    GENERATORS,
+    OPAQUE,
+    UNPROTECTED,
+    UNREADABLE,
+    Classifier,
+    attributes_of,
+    elements_of,
+    is_constant,
+    is_readable,
+    walk,
+)
+from resilient.torch_private.tensors import local_tensor, version_of
 
 MAX_COMPARED = 4096
-"""The size up to which all elements of a container or an array are compared."""
+"""The size up to which all elements of a container or an array are in a glance."""
 
 NUM_SAMPLED = 64
-"""The number of elements that are compared in a larger container or array, and in a tensor."""
+"""The number of elements in a glance at a larger container or array, or at a tensor."""
 
 NUM_OPENED = 8
 """The number of objects that are looked into, if a container has more than `NUM_SAMPLED`."""
 
-_OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
-_FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
-_OF_EACH_THREAD = frozenset(vars(threading.Thread(name="unused")))
-_SIGNALLING = ("queue", "_queue", "threading", "_thread")  # the modules of queues, events and locks
+MAX_COST = 1 << 30
+"""The cost beyond which a mark gives up, because a recovery would wait for it. A cost is the number
+of bytes whose checksum takes about as long."""
 
-OPAQUE = (
-    type,
-    ModuleType,
-    FunctionType,
-    MethodType,
-    nn.Module,
-    Optimizer,
-    DataLoader,
-    *_OF_A_PROCESS,
-)
-"""Types of objects that are not looked into. Only their identity counts."""
+_ELEMENT_COST, _OBJECT_COST, _ARRAY_COST = 1 << 7, 1 << 12, 1 << 16
+
+TOO_LARGE = "it is too large to be compared"
 
 
-def is_of_process(value: Any) -> bool:
-    """Return whether an object serves only the process that has created it, and so is no state."""
-    return issubclass(type(value), _OF_A_PROCESS) or type(value).__module__ in _FABRICS
+class Mark:
+    """The content of an object at one time. Two marks are equal if nothing has changed in between.
+
+    Attributes:
+        cost: that of a comparison; see `MAX_COST`.
+        blind_spots: the reason for each path whose changes this mark cannot show.
+    """
+
+    def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
+        self.cost = 0
+        self.blind_spots: dict[str, str] = {}
+        self._value = value
+        self._views: list[Any] = []  # each shows the current elements of a container
+        self._others: list[Any] = []  # objects that have no such view
+        self._on_host: list[Any] = []  # arrays, tensors and generators
+        self._on_device: list[Tensor] = []
+        for place, part, verdict in walk(path, value, classifier.classify):
+            if verdict == UNREADABLE:
+                self.blind_spots[place] = verdict.reason
+            elif verdict in (COPIED, UNPROTECTED) and not is_constant(part):
+                self._add(part)
+            if self.cost > MAX_COST:
+                self.blind_spots = {path: TOO_LARGE}
+                self._views, self._others, self._on_host, self._on_device = [], [], [], []
+                break
+        self._elements, self._contents = self._read_elements(), self._read_contents()
+        self._device_sums = _checksums(self._on_device)
+
+    @classmethod
+    def of_all(cls, marks: Iterable[Mark]) -> Mark:
+        """Return one mark for the current content of several objects, without another walk."""
+        joint = cls(None, Classifier())
+        for mark in marks:
+            joint._views += mark._views
+            joint._others += mark._others
+        joint._elements = joint._read_elements()
+        return joint
+
+    def _add(self, part: Any) -> None:
+        kind = type(part)
+        if issubclass(kind, Tensor):
+            local = local_tensor(part)
+            (self._on_host if local.is_cpu else self._on_device).append(part)
+            self.cost += _ARRAY_COST + local.nbytes
+        elif issubclass(kind, numpy.ndarray) and part.dtype == object:
+            self._others.append(part)
+            self.cost += _OBJECT_COST * part.size
+        elif issubclass(kind, (numpy.ndarray, bytearray, *GENERATORS)):
+            if not _is_read_only(part):
+                self._on_host.append(part)
+                size = len(part) if kind is bytearray else getattr(part, "nbytes", 0)
+                self.cost += _ARRAY_COST + size
+        else:
+            self._add_holder(part)
+
+    def _add_holder(self, holder: Any) -> None:
+        """Add a container, or an object with attributes."""
+        kind = type(holder)
+        base = next((base for base in CONTAINERS if issubclass(kind, base)), None)
+        self.cost += _ELEMENT_COST * (base.__len__(holder) if base else 0)
+        if self.cost > MAX_COST:
+            return
+        parts = [*elements_of(holder), *attributes_of(holder).values()]
+        num_atoms = sum(map(ATOMS.__contains__, map(type, parts)))
+        self.cost += _OBJECT_COST * (len(parts) - num_atoms) + _ELEMENT_COST
+        if base is dict:
+            order = OrderedDict if issubclass(kind, OrderedDict) else dict
+            self._views += order.keys(holder), dict.values(holder)
+        if kind in (list, set, deque):
+            self._views.append(holder)
+        elif kind not in CONTAINERS:
+            self._others.append(holder)
+
+    @property
+    def has_arrays(self) -> bool:
+        """Whether the object has arrays, tensors or generators. `of_all` leaves these out."""
+        return bool(self._on_host or self._on_device)
+
+    @property
+    def is_on_device(self) -> bool:
+        """Whether an exact comparison has to wait for a device."""
+        return bool(self._on_device)
+
+    def _read_elements(self) -> list[Any]:
+        views = self._views.copy()
+        for other in self._others:
+            attributes = attributes_of(other)
+            views += attributes, attributes.values(), elements_of(other)
+        return [*map(len, views), *chain.from_iterable(views)]
+
+    def _read_contents(self) -> list[Any]:
+        return [*map(_content_of, self._on_host), *map(_version_of, self._on_device)]
+
+    def has_changed(self, *, may_wait: bool = True) -> bool:
+        """Return whether the object has changed since the mark was taken.
+
+        Args:
+            may_wait: False: a tensor on a device counts as changed only if its version has.
+        """
+        if not _are_same(self._elements, self._read_elements()):
+            return True
+        if self._contents != self._read_contents():
+            return True
+        return may_wait and self._device_sums != _checksums(self._on_device)
+
+    def __eq__(self, other: object) -> bool:
+        return (
+            isinstance(other, Mark)
+            and _are_same([self._value, *self._elements], [other._value, *other._elements])
+            and (self._contents, self._device_sums) == (other._contents, other._device_sums)
+        )
+
+    __hash__ = None  # type: ignore[assignment]
 
 
-def script_values_in(holder: Any) -> dict[str, Any]:
-    """Return the callbacks of a `Fabric`, or the attributes that a script's subclass of `Thread`
-    has added, by name."""
-    kind = type(holder)
-    if kind.__module__ in _FABRICS:
-        return {f"callbacks.{index}": its for index, its in enumerate(holder._callbacks)}
-    if not issubclass(kind, threading.Thread) or not is_script_module(kind.__module__):
-        return {}
-    return {
-        name: its
-        for name, its in attributes_of(holder).items()
-        if name not in _OF_EACH_THREAD and type(its).__module__ not in _SIGNALLING
-    }
+def mark_of(value: Any) -> Mark:
+    """Return something that compares unequal after the value has changed. It reads all of it."""
+    return Mark(value, Classifier())
 
 
-def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4) -> Any:
-    """Return something that compares unequal after the value has changed.
+def is_same(first: Any, now: Any) -> bool:
+    """Return whether two objects are the same one, or are equal and cannot change."""
+    if first is now or type(first) is not type(now):
+        return first is now
+    if isinstance(first, tuple):
+        return _are_same(first, now)
+    return (is_constant(first) or isinstance(first, MethodType)) and bool(first == now)
 
-    It can miss a write to a few elements of a large container or array, and a write to a tensor
-    through `.data` unless the tensor is on the CPU.
+
+def _are_same(first: Sequence[Any], now: Sequence[Any]) -> bool:
+    if len(first) != len(now):
+        return False
+    places = compress(range(len(now)), map(is_not, first, now))
+    return all(is_same(first[place], now[place]) for place in places)
+
+
+def _is_read_only(array: Any) -> bool:
+    """Return whether no view can write to an array, as with a file that is mapped for reading."""
+    while isinstance(array, numpy.ndarray):
+        if array.flags.writeable:
+            return False
+        if array.base is None:
+            return True
+        array = array.base
+    try:
+        with memoryview(array) as memory:
+            return memory.readonly
+    except (TypeError, ValueError):
+        return False
+
+
+def _content_of(value: Any) -> Any:
+    """Return a checksum of an array or of a tensor in host memory, or the state of a generator."""
+    if isinstance(value, Tensor):
+        return value.dtype, value.shape, _checksums([value])
+    if isinstance(value, numpy.ndarray):
+        data = numpy.ascontiguousarray(value).reshape(-1)
+        is_plain = not data.dtype.hasobject and data.size
+        return value.dtype, value.shape, zlib.crc32(data.view("u1").data if is_plain else b"")
+    if isinstance(value, numpy.random.Generator):
+        return repr(value.bit_generator.state)
+    if isinstance(value, numpy.random.RandomState):
+        return repr(value.get_state(legacy=False))
+    if isinstance(value, random.Random):
+        return random.Random.getstate(value)
+    return zlib.crc32(
+        value.get_state().numpy().data if isinstance(value, torch.Generator) else value
+    )
+
+
+def _checksums(tensors: list[Tensor]) -> dict[str, int]:
+    return checksums_of(
+        {
+            str(index): local_tensor(tensor).detach().resolve_conj().resolve_neg()
+            for index, tensor in enumerate(tensors)
+            if is_readable(tensor)
+        }
+    )
+
+
+def _version_of(tensor: Tensor) -> int:
+    return 0 if tensor.is_inference() else version_of(tensor)
+
+
+# ---------------------------------------------------------------- glances
+
+
+def glance_at(
+    value: Any, is_open: Callable[[Any], bool] = lambda value: True, depth: int = 4
+) -> Any:
+    """Return something that usually compares unequal after the value has changed.
+
+    A glance is cheap for a value of any size, because it reads only a sample. So it can show that a
+    value has changed, but never that it has not.
 
     Args:
         is_open: returns whether to look into an object. If not, only its identity counts.
@@ -91,17 +263,11 @@ def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, dep
     if not depth or not is_open(value) or issubclass(kind, OPAQUE):
         return id(value)
     if issubclass(kind, Tensor):
-        return _mark_of_tensor(value)
+        return _glance_at_tensor(value)
     if issubclass(kind, numpy.ndarray):
         return id(value), _sample_of(numpy.asarray(value))
-    if kind is numpy.random.Generator:
-        return repr(value.bit_generator.state)
-    if kind is numpy.random.RandomState:
-        return value.get_state()[1].tobytes(), value.get_state()[2:]
-    if kind is random.Random:
-        return value.getstate()
-    if kind is torch.Generator:
-        return value.get_state().numpy().tobytes()
+    if issubclass(kind, GENERATORS):
+        return _content_of(value)
     items = items_of(value)
     if not items and not issubclass(kind, (dict, list, tuple, set, deque)):
         return id(value)
@@ -110,15 +276,15 @@ def mark_of(value: Any, is_open: Callable[[Any], bool] = lambda value: True, dep
     if ATOMS.issuperset(map(type, some)):
         return length, some
     if length <= NUM_SAMPLED:
-        return [mark_of(item, is_open, depth - 1) for item in some]
+        return [glance_at(item, is_open, depth - 1) for item in some]
     opened = some[:: len(some) // NUM_OPENED]
-    return length, list(map(id, some)), [mark_of(item, is_open, depth - 1) for item in opened]
+    return length, list(map(id, some)), [glance_at(item, is_open, depth - 1) for item in opened]
 
 
-def _mark_of_tensor(tensor: Tensor) -> tuple[Any, ...]:
+def _glance_at_tensor(tensor: Tensor) -> tuple[Any, ...]:
     """Return the identity and the version of a tensor, and some elements if they are at hand."""
-    version = 0 if tensor.is_inference() else version_of(tensor)
-    is_dense = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.is_contiguous()
+    version = _version_of(tensor)
+    is_dense = type(tensor) is Tensor and is_readable(tensor) and tensor.is_contiguous()
     if not (is_dense and tensor.is_cpu):
         return id(tensor), version
     sample = tensor.detach().view(-1)[:: max(1, tensor.numel() // NUM_SAMPLED)]
@@ -127,15 +293,8 @@ def _mark_of_tensor(tensor: Tensor) -> tuple[Any, ...]:
 
 def items_of(value: Any) -> Any:
     """Return the elements or the attributes of a value as a sequence."""
-    kind = type(value)
-    if kind in (list, tuple):
-        return value
-    if issubclass(kind, dict):
-        return list(dict.values(value))
-    for base in (list, tuple, set, deque):
-        if issubclass(kind, base):
-            return list(base.__iter__(value))
-    return list(attributes_of(value).values())
+    is_container = issubclass(type(value), CONTAINERS)
+    return elements_of(value) if is_container else list(attributes_of(value).values())
 
 
 def ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
@@ -174,18 +333,3 @@ def has_tensors(value: Any, is_open: Callable[[Any], bool], depth: int = 3) -> b
 def _sample_of(array: numpy.ndarray) -> bytes:
     stride = 1 if array.size <= MAX_COMPARED else array.size // NUM_SAMPLED
     return array.flat[::stride].tobytes()
-
-
-def attributes_of(value: Any) -> dict[str, Any]:
-    """Return the attributes of an object in a new dict, including those in `__slots__`."""
-    kind, found = type(value), {}
-    if kind.__dictoffset__:
-        with suppress(AttributeError):
-            found.update(object.__getattribute__(value, "__dict__"))
-    for base in kind.__mro__:
-        if "__slots__" in vars(base):
-            for name, slot in vars(base).items():
-                if isinstance(slot, MemberDescriptorType):
-                    with suppress(AttributeError):  # the slot is empty
-                        found[name] = slot.__get__(value)
-    return found

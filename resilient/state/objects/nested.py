@@ -7,8 +7,7 @@ optimizer or a scheduler in an attribute of a module, and for an object there th
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch import nn
@@ -16,13 +15,24 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from resilient.imports import is_script_module
-from resilient.state.objects.marks import ATOMS, MAX_COMPARED, attributes_of, items_of
-from resilient.state.objects.plain import State, has_state_dict
+from resilient.state.objects.marks import MAX_COMPARED
+from resilient.state.objects.plain import has_state_dict
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import shards_in
 from resilient.state.objects.values import is_plain_object
-from resilient.torch_private.tensors import submodules
+from resilient.state.objects.walk import (
+    CONTAINERS,
+    COPIED,
+    FRAMEWORKS,
+    PROTECTED,
+    Verdict,
+    attributes_of,
+    belongs_to,
+    is_of_runtime,
+    names_of_framework,
+    walk,
+)
+from resilient.torch_private.tensors import submodules, unwrapped
 
 SEPARATOR = "/"
 """Joins the parts of such a name. A dot ends the name of an object in the key of a tensor."""
@@ -73,12 +83,20 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
 
 
 def _in_attributes(name: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
-    """Yield the optimizers and the plain objects in the public attributes of a script's modules."""
+    """Yield the optimizers and the plain objects that a script keeps in attributes of modules."""
     for prefix, owner in submodules(module, name).items():
-        for key, part in vars(owner).items() if is_script_module(type(owner).__module__) else ():
-            is_object = is_plain_object(part) or isinstance(part, Optimizer)
-            if is_object and not key.startswith("_") and "cache" not in key:
+        if unwrapped(owner) is not owner or _is_of_framework(owner):
+            continue
+        ignored = names_of_framework(owner, FRAMEWORKS)
+        for key, part in vars(owner).items():
+            is_object = is_plain_object(part) and not belongs_to(type(part), FRAMEWORKS)
+            if key not in ignored and (is_object or isinstance(part, Optimizer)):
                 yield f"{prefix}.{key}".replace(".", SEPARATOR), part
+
+
+def _is_of_framework(module: nn.Module) -> bool:
+    """Return whether a framework has made a module, such as an engine. FSDP2 only extends one."""
+    return belongs_to(type(module), FRAMEWORKS) and not belongs_to(type(module), ["torch"])
 
 
 def _is_lifted(value: Any) -> bool:
@@ -102,28 +120,16 @@ def _ids_of_state(value: Any) -> list[int]:
 
 def _inside(name: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
     """Yield the objects of `_LIFTED` in an object, at any depth, each with its shortest path."""
-    todo = deque([(name, value)])
-    while todo:
-        path, value = todo.popleft()
-        for key, part in _parts_in(value):
-            if type(part) in ATOMS or id(part) in seen:
-                continue
-            seen.add(id(part))
-            name = f"{path}.{key}".replace(".", SEPARATOR)
-            if _is_lifted(part):
-                yield name, part
-            else:
-                todo.append((name, part))
 
+    def classify(part: Any) -> Verdict:
+        kind = type(part)
+        if (part is not value and id(part) in seen) or _is_lifted(part) or is_of_runtime(kind):
+            return PROTECTED
+        # A large container is data. If a module in it changes, its mark shows this.
+        base = next((base for base in CONTAINERS if issubclass(kind, base)), None)
+        is_open = is_plain_object(part) if base is None else base.__len__(part) <= MAX_COMPARED
+        return COPIED if is_open and base not in (set, frozenset) else PROTECTED
 
-def _parts_in(value: Any) -> Iterable[tuple[str | int, Any]]:
-    """Return the items or the attributes of a value. Large containers are data."""
-    kind = type(value)
-    if kind.__module__.startswith("resilient.") and kind is not State:
-        return ()
-    if issubclass(kind, dict) and dict.__len__(value) <= MAX_COMPARED:
-        items = enumerate(dict.items(value))  # the text of another key may name an address
-        return [(key if type(key) in (str, int) else index, its) for index, (key, its) in items]
-    if issubclass(kind, (list, tuple, deque)):
-        return enumerate(items_of(value)) if len(value) <= MAX_COMPARED else ()
-    return attributes_of(value).items() if is_plain_object(value) else ()
+    for path, part, _ in walk(name, value, classify):
+        if id(part) not in seen and _is_lifted(part):
+            yield path.replace(".", SEPARATOR), part

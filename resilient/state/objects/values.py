@@ -6,8 +6,9 @@ if the script has put another object in its place, the first one may be a consta
 data, and must stay as it is. So the objects are noted at the points at which a restore happens,
 which are called *anchors*. A saved value says whether it is still the object of an anchor.
 
-A saved state never runs code. It can only create objects of the script's classes, and of classes
-that were passed to `job.protect`. Their constructors are not called.
+A saved state never runs code. It can only create enums, objects of the script's classes, and
+objects from the packages of the classes that were passed to `job.protect`, unless these belong to
+Python, torch or a framework. Their constructors are not called.
 """
 
 from __future__ import annotations
@@ -32,12 +33,16 @@ from resilient.errors import ConfigError
 from resilient.imports import is_script_module
 from resilient.state.encoding import decode, encode, node_of_tensor, pack, tensor_of_node, unpack
 from resilient.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
-from resilient.state.objects.marks import ATOMS, MAX_COMPARED, OPAQUE, attributes_of
+from resilient.state.objects.marks import MAX_COMPARED
+from resilient.state.objects.walk import ATOMS, GENERATORS, OPAQUE, attributes_of
 from resilient.state.snapshot import on_device
 from resilient.torch_private.tensors import is_dtensor
 
 MAX_DEPTH = 20
 """Values that are nested more deeply are taken for a cycle."""
+
+MAX_VISITS = 4
+"""An anchor enters an object only under so many paths, because a graph has countless ones."""
 
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
@@ -51,6 +56,7 @@ class Converter:
     Attributes:
         learns: the classes that `to_plain` and `set_anchor` meet may be created later, even if they
             belong to a library or to a function. This is set while the objects are being protected.
+        packages: their classes may be created like those of the script, wherever they are.
 
     Args:
         is_foreign: returns whether an object is restored in another way, as a parameter is.
@@ -65,6 +71,7 @@ class Converter:
     ) -> None:
         self._aliases, self._copied = aliases, tuple(f"{path}." for path in copied)
         self.learns = True
+        self.packages: set[str] = set()
         self.is_foreign = is_foreign
         self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
         self._anchors: dict[str, dict[str, Any]] = {}  # the objects by path, for each anchor
@@ -74,16 +81,20 @@ class Converter:
         found = self._anchors[anchor] = {}
 
         def note(path: str, value: Any, depth: int) -> None:
-            if type(value) in ATOMS or depth > MAX_DEPTH or len(found) > 10 * MAX_COMPARED:
+            if type(value) in ATOMS or depth > MAX_DEPTH or len(found) > limit:
                 return
             found[path] = value
+            num_visits[id(value)] += 1
+            if num_visits[id(value)] > MAX_VISITS:
+                return
             if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
                 self._name_of(type(value), path)
             if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_COMPARED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
 
-        for path, value in values:
+        for path, value in values:  # a data set must not use up the limit of the values after it
+            limit, num_visits = len(found) + 10 * MAX_COMPARED, Counter[int]()
             note(path, value, 0)
 
     def anchored(self) -> list[tuple[str, Any]]:
@@ -213,12 +224,15 @@ class Converter:
     def _find(self, name: str) -> type | None:
         """Return the class with this name, if a saved state may create objects of it."""
         module, _, qualified = name.partition(":")
-        if name in self._known or not is_script_module(module):
+        if name in self._known or module not in sys.modules:
             return self._known.get(name)
         found: Any = sys.modules[module]
         for part in qualified.split("."):
             found = getattr(found, "__dict__", {}).get(part)
-        return found if isinstance(found, type) and found.__module__ == module else None
+        if not isinstance(found, type) or found.__module__ != module:
+            return None
+        is_of_script = is_script_module(module) or module.partition(".")[0] in self.packages
+        return found if is_of_script or issubclass(found, Enum) else None
 
 
 def fill(there: Any, value: Any) -> Any:
@@ -330,8 +344,7 @@ def parts_of(value: Any) -> dict[Any, Any]:
 
 def is_generator(value: Any) -> bool:
     """Return whether this is a random number generator of Python, numpy or torch."""
-    kinds = random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator
-    return type(value) in kinds
+    return type(value) in GENERATORS
 
 
 def _read_generator(generator: Any) -> tuple[str, Any]:

@@ -29,7 +29,7 @@ from __future__ import annotations
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -37,7 +37,6 @@ import msgspec
 import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.protocol.page import Page
@@ -46,18 +45,20 @@ from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
 from resilient.state.gather import gather
 from resilient.state.manifest import Metadata
-from resilient.state.objects.aliases import NO_ALIASES, Aliases, storage_of
-from resilient.state.objects.marks import is_of_process
-from resilient.state.objects.plain import (
-    MAX_SMALL_BYTES,
-    Fields,
-    LeftOutValues,
-    ModuleSettings,
-    State,
-    StateDict,
+from resilient.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.state.objects.attributes import (
+    LATE,
+    OTHER_FORM,
+    Attributes,
+    ModuleAttributes,
+    Surroundings,
+    ThreadValues,
     fields_of,
+    watch_hooks,
 )
+from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields, StateDict
 from resilient.state.objects.values import Converter, dump, load
+from resilient.state.objects.walk import Classifier, Fate, Verdict
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small.rng import Generators, RandomState, seed_all
@@ -71,6 +72,19 @@ MAX_EARLIER = 8
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
+
+_ADVICE = (
+    "If the training needs this value, pass it to job.protect() under a name of its own, or keep "
+    "it in a buffer or in an object with state_dict()"
+)
+_EFFECTS = {
+    LATE: (
+        "the steps before now lack this change",
+        "It is copied from now on. To be safe, keep it in a buffer or in a resilient.State",
+    ),
+    OTHER_FORM: ("a fault would now end the job", "Convert it before job.protect()"),
+}
+"""The effect and the advice for the reasons that mean more than a value which is not restored."""
 
 Values = dict[str, bytes]
 """Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
@@ -263,7 +277,11 @@ class RankState:
         self._layout: tuple[int, ...] = ()
         self._objects: dict[str, Fields] = {}
         self._converter, self._aliases = Converter(), NO_ALIASES
-        self._left_out: LeftOutValues | None = None
+        self._classifier = Classifier()
+        self._modules: list[nn.Module] = []
+        self._watchers: list[Attributes] = []
+        self._threads: ThreadValues | None = None
+        self._has_unseen = False  # a step was committed without a `look`
         self._named_left_out: set[str] = set()
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
@@ -288,17 +306,18 @@ class RankState:
             ConfigError: one of the objects cannot be kept.
         """
         self._rank, self._layout, self._generation = rank, layout, generation
-        self._set_foreign(list(others))
-        # A reference to another protected object is no state of the object that has it.
-        given = set(map(id, objects.values()))
+        classifier = self._classifier = Classifier()
         aliases = self._aliases = Aliases(objects)
+        modules = [value for value in objects.values() if isinstance(value, nn.Module)]
+        self._modules = modules
+        self._set_protected(others)
+        given = [value for value in objects.values() if isinstance(value, Attributes)]
+        taken = [id(owner) for value in given for owner in value.owners.values()]
         self._objects = {
-            name: ModuleSettings(its)
-            if isinstance(its, nn.Module)
-            else fields_of(
-                name, its, lambda value: id(value) in given or self._is_foreign(value), aliases
-            )
-            for name, its in objects.items()
+            name: ModuleAttributes(value, taken)
+            if isinstance(value, nn.Module)
+            else fields_of(name, value)
+            for name, value in objects.items()
         }
         for name, its in objects.items():
             if isinstance(its, nn.Module) and self._random is not None:  # else they are equal
@@ -306,11 +325,20 @@ class RankState:
         copied = [
             k for k, its in self._objects.items() if isinstance(its, (StateDict, ModuleBuffers))
         ]
-        self._converter = Converter(self._is_foreign, aliases, copied)
+        self._converter = Converter(classifier.is_foreign, aliases, copied)
+        # A reference to another protected object is no state of the object that has it.
+        surroundings = Surroundings(
+            classifier.variant(objects.values()), self._converter, aliases, watch_hooks(modules)
+        )
+        self._watchers, self._has_unseen = [], False
+        for name, fields in self._objects.items():
+            if isinstance(fields, Attributes):
+                fields.begin(name, surroundings)
+                self._watchers += [fields, *getattr(fields, "metrics", {}).values()]
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
-        self._left_out = LeftOutValues(objects, dict(self._converter.anchored()), self._is_foreign)
+        self._threads = ThreadValues(objects, dict(self._converter.anchored()), classifier)
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
@@ -319,22 +347,16 @@ class RankState:
             others: see `attach`.
         """
         # A new object can get the id of a replaced parameter, unless an anchor keeps that alive.
-        kept = [its for _, its in self._converter.anchored() if self._is_foreign(its)]
-        self._set_foreign([*others, *kept])
+        anchored = self._converter.anchored()
+        self._set_protected([*others, *(v for _, v in anchored if self._classifier.is_foreign(v))])
         self._aliases.follow_modules()
         for fields in self._objects.values():
-            if isinstance(fields, ModuleSettings):
+            if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
 
-    def _set_foreign(self, others: list[Any]) -> None:
-        self._foreign_ids = set(map(id, others))
-        self._foreign_storages = set(map(storage_of, others)) - {0}
-
-    def _is_foreign(self, value: Any) -> bool:
-        """Return whether an object is restored in another way, or is no state."""
-        is_own = type(value).__module__.startswith("resilient.") and type(value) is not State
-        is_view = storage_of(value) in self._foreign_storages
-        return is_own or is_view or _is_or_wraps(value, self._foreign_ids) or is_of_process(value)
+    def _set_protected(self, others: Iterable[Any]) -> None:
+        parts = [part for module in self._modules for part in module.modules()]
+        self._classifier.set_protected([*others, *parts])
 
     def _buffers(self) -> dict[str, ModuleBuffers]:
         return {name: its for name, its in self._objects.items() if isinstance(its, ModuleBuffers)}
@@ -355,6 +377,8 @@ class RankState:
             resets: return them to the values with which they were attached. An object may outlive
                 the call of the train function, and must not keep values of an interrupted step.
         """
+        with suppress(ConfigError, RuntimeError):  # the fault may be one of the device
+            self.look()
         if resets:
             self._objects = {
                 name: its
@@ -364,7 +388,7 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
-        self._aliases, self._left_out = NO_ALIASES, None
+        self._aliases, self._threads, self._watchers, self._modules = NO_ALIASES, None, [], []
 
     def _read(self, *, with_settings: bool = True) -> tuple[Values, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`."""
@@ -372,7 +396,7 @@ class RankState:
         large = {}
         self._aliases.follow_buffers()
         for name, fields in self._objects.items():
-            if not with_settings and isinstance(fields, ModuleSettings):
+            if not with_settings and isinstance(fields, ModuleAttributes):
                 prefix = f"{name}."
                 values.update(i for i in self._committed.values.items() if i[0].startswith(prefix))
                 continue
@@ -423,20 +447,53 @@ class RankState:
 
     def commit(self, step: int) -> RankSnapshot:
         """Write the complete record of a step, and return it with the large fields."""
+        if is_comparison_due(step):
+            self.look()
+        self._has_unseen = not is_comparison_due(step)
         values, large = self._read()
         self._accept(step, self._record(values, True))
-        self._name_left_out()
+        self._name_left_out(is_commit=True)
         return self._for_snapshot(self.by_step[step], large)
 
-    def _name_left_out(self) -> None:
-        """Name each value once that has changed in a place which no restore reaches."""
-        if self._left_out and (new := self._left_out.changed() - self._named_left_out):
-            self._named_left_out |= new
+    def look(self) -> None:
+        """Compare exactly what a step only glances at, and name changes; see attributes.py."""
+        for watcher in self._watchers:
+            watcher.look(is_late=self._has_unseen)
+        self._name_left_out(is_commit=False)
+
+    def _name_left_out(self, *, is_commit: bool) -> None:
+        """Name each path once that has changed, and that a restore does not reach."""
+        found = {} if self._threads is None else self._threads.changed(is_thorough=not is_commit)
+        for watcher in self._watchers:
+            found |= watcher.take_news(is_commit=is_commit)
+        for reason, paths in self._not_named(found).items():
+            effect, advice = _EFFECTS.get(reason, ("a fault does not restore it", _ADVICE))
             self._note(
-                f"rank {self._rank}: {_listed(new)} has changed, but a thread or a Fabric is not "
-                "restored after a fault. If the training needs this value, keep it in an object "
-                "that you pass to job.protect() under a name of its own"
+                f"rank {self._rank}: {paths} has changed, but {effect}, because {reason}. {advice}"
             )
+
+    def _name_blind_spots(self) -> None:
+        """Name each path once of which nobody can tell whether a restore has lost a change."""
+        found = {k: v for watcher in self._watchers for k, v in watcher.blind_spots().items()}
+        for reason, paths in self._not_named(found).items():
+            self._note(f"{paths} is as the set-up has made it, because {reason}. {_ADVICE}")
+
+    def _not_named(self, reasons: Mapping[str, str]) -> dict[str, str]:
+        """Return a list of the paths for each reason. Each path is returned only once."""
+        new = {path: text for path, text in reasons.items() if path not in self._named_left_out}
+        self._named_left_out.update(new)
+        return {text: _listed(k for k in new if new[k] == text) for text in new.values()}
+
+    def fates(self) -> Iterator[tuple[str, Verdict]]:
+        """Yield what a fault does to each path of the objects of this class."""
+        for name, fields in self._objects.items():
+            if isinstance(fields, Attributes):
+                yield from fields.fates()
+            elif not isinstance(fields, ModuleBuffers):
+                reason = "its state_dict() decides" if isinstance(fields, StateDict) else ""
+                yield name, Verdict(Fate.COPIED, reason or "it is state as a whole")
+            for key in getattr(fields, "metrics", ()):
+                yield f"{name}.{key}", Verdict(Fate.COPIED, "it is state as a whole")
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
@@ -687,6 +744,8 @@ class RankState:
             rank, data = generators_of
             generators = record_of(data).generators if data else Generators()
         self._restore_generators(generators, rank, step)
+        if step and self._rank == 0:
+            self._name_blind_spots()
         is_of_other = not is_shard and own is not None and own.rank != reference.rank
         if own is not None and step:
             self._name_the_lost(step, own, is_of_other)
@@ -883,6 +942,7 @@ class RankState:
 
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
         """Write the record of one step to disk. The training does not wait for the storage."""
+        self.look()
         arguments = (disk, directory, step, {self.num_sections: self.by_step[step]})
         threading.Thread(target=self._leave, args=arguments, daemon=True).start()
 
@@ -970,18 +1030,6 @@ def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 def _without_buffers(values: Values) -> Values:
     return {key: data for key, data in values.items() if not key.startswith(PREFIX)}
-
-
-def _is_or_wraps(value: Any, ids: set[int]) -> bool:
-    """Return whether a value has one of these ids, or only wraps such modules or an optimizer."""
-    if id(value) in ids:
-        return True
-    inner: list[Any] = []
-    if issubclass(type(value), nn.Module):
-        inner = [*value.parameters(recurse=False), *value.buffers(recurse=False), *value.children()]
-    elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
-        inner = [value.optimizer]
-    return bool(inner) and all(_is_or_wraps(its, ids) for its in inner)
 
 
 def _listed(items: Iterable[Any]) -> str:

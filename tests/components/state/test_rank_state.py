@@ -210,7 +210,7 @@ def test_the_settings_of_a_module():
 
     _, new = restored(make, change)
     assert [param.requires_grad for param in new.parameters()] == [True, False]
-    assert (new[1].p, new.limit, new.scale, new.cached_length) == (0.5, 3, 2.0, 0)
+    assert (new[1].p, new.limit, new.scale, new.cached_length) == (0.5, 3, 2.0, 8)
     assert (new.clip, new.mode) == (None, "hard")
     assert [part.training for part in new] == [True, False]
 

@@ -96,6 +96,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     add("--nproc-per-node", type=int, default=3, metavar="N", help="number of ranks (default: 3)")
     add("--steps", type=int, default=40, metavar="N", help="steps of each run (default: 40)")
     add("--fixed-size", action="store_true", help="leave out the run on fewer ranks")
+    add("--paths", action="store_true", help="run once, and list what a fault does to each value")
     add("--timeout", type=float, default=900, metavar="SECONDS", help="of a run (default: 900)")
     add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
     add("script", metavar="SCRIPT", help="a script with @resilient.train")
@@ -110,7 +111,7 @@ def _check(options: argparse.Namespace) -> int:
         raise ConfigError(f"the script {options.script!r} does not exist")
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the run ends, too
     try:
-        return Checkup(options).run()
+        return Checkup(options).list_paths() if options.paths else Checkup(options).run()
     finally:
         signal.signal(signal.SIGTERM, before)
 
@@ -163,6 +164,22 @@ class Checkup:
         for what in self._not_run(reference, stop_step):
             print(f"* {what}")
         return 0 if self._is_safe else 1
+
+    def list_paths(self) -> int:
+        """Run the script once, print the fate of each path on rank 0, and return the exit code."""
+        try:
+            run = self._launch(msgspec.structs.replace(self._trial, lists_paths=True))
+        except RunFailed as error:
+            print(error)
+            raise ConfigError("the run has failed: correct what is named above") from None
+        if not run.paths:
+            raise ConfigError("the script has made no step in a function with @resilient.train")
+        # The layers of a model share their rows.
+        rows = {(re.sub(r"(?<=\.)\d+(?=\.|$)", "*", path), *rest) for path, *rest in run.paths}
+        width = max(len(row[0]) for row in rows)
+        for path, fate, reason in [("path", "fate", "reason"), *sorted(rows)]:
+            print(printable(f"{path:{width}}  {fate:16}{reason}"))
+        return 0
 
     def _not_run(self, reference: Recording, stop_step: int) -> Iterator[str]:
         """Yield what a real job may do, and no run of this check has done."""

@@ -93,6 +93,7 @@ def main(job):
     stats.noise = torch.Generator().manual_seed(job.rank)
     saver = Forgetful() if job.rank == 0 else None
     dropout.seen = torch.zeros(1)
+    dropout.large = torch.zeros(1 << 19 if "no-buffer" in HABITS else 1)
     parts = types.SimpleNamespace(model=model, optimizer=optimizer)
     given = {"parts": parts} if "nested" in HABITS else vars(parts)
     job.protect(**given, loader=loader, stats=stats, saver=saver)
@@ -118,7 +119,8 @@ def main(job):
                 count, stats.count = count + 1, stats.count + 1
                 optimizer.step()
                 optimizer.zero_grad()
-                dropout.seen += "no-buffer" in HABITS
+                dropout.seen += 1
+                dropout.large[0] += "no-buffer" in HABITS
                 if saver is not None:
                     saver.update()
                 for mean, param in zip(average, model.parameters(), strict=False):

@@ -80,7 +80,7 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
         ("unprotected-counter", "rank 0", "at step 4: optimizer.param_groups.0.lr", "State"),
         ("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
         ("forgets", "rank 0", "at step 4: saver._count is 0 instead of 4", "load_state_dict()"),
-        ("no-buffer", "rank 0", "at step 4: model.3.seen is 0 instead of 4", "register_buffer()"),
+        ("no-buffer", "rank 0", "at step 4: model.3.large", "register_buffer()"),
         ("average", "objects without", "DIFFER after a fault: average", "carries average"),
         ("average protected", "one rank", "stats.average", "job.first_world_size"),
         ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "own code for resuming"),
@@ -99,6 +99,15 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
     code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=only)
     assert code == 1 and result in rows[run] and advice in text, text
     assert all(rows[kill] == "equal bits" for kill in kills), text
+
+
+@pytest.mark.slow
+def test_the_table_of_paths(check):
+    code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
+    rows = {line.split()[0]: " ".join(line.split()[1:]) for line in text.splitlines()}
+    assert code == 0 and rows["model.*.seen"] == "copied it has changed", text
+    assert rows["model.*.large"].startswith("left out the changed attributes of a module"), text
+    assert rows["model.parameters()"].startswith("by reference"), text
 
 
 @pytest.mark.slow

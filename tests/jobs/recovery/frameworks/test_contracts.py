@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
 from resilient.frameworks.names import TRAINER
-from resilient.state.objects.marks import script_values_in
+from resilient.state.objects.walk import script_values_in
 from tests.components.harness import run_alone
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 

@@ -14,6 +14,7 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy
 import script_parts
 import torch
 from transformers import (
@@ -114,17 +115,17 @@ class LeavesOut(TrainerCallback):
 class Counts(Trainer):
     """Adds a counter of its own to the log."""
 
-    num_batches = 0
+    _num_batches = numpy.int64(0)
 
     def compute_loss(self, model, inputs, *args, **options):
         if model.training:
             script_parts.pass_gate(ARGS, self.state.global_step)
-            self.num_batches += 1
+            self._num_batches += 1
         return super().compute_loss(model, inputs, *args, **options)
 
     def log(self, logs, *args):
         if "loss" in logs:
-            logs["batches"] = self.num_batches
+            logs["batches"] = int(self._num_batches)
         super().log(logs, *args)
 
 

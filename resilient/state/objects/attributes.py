@@ -1,0 +1,777 @@
+"""Keeps the attributes of modules, callbacks and plain objects, which declare no state.
+
+An attribute that has changed since `job.protect` is copied at each commit. All other attributes
+stay as the train function has set them. They may depend on the rank, or be too large to copy.
+
+**Each attribute that changes is restored, or is named in a line.** walk.py says which parts count,
+and a `Mark` shows each change of them. Three cases need a line:
+
+* The value cannot be copied, because it is a function or a new module, for example.
+* The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
+  protected object exactly, and never waits for a device. At the rest it only glances. `look`
+  compares the rest exactly: when the ranks compare their values, at a checkpoint, and at a fault.
+* No mark can show a change, as with an iterator. Each restore names such a *blind spot*.
+"""
+
+from __future__ import annotations
+
+import io
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import compress, count, repeat
+from operator import attrgetter, is_, is_not, ne
+from typing import Any
+
+import numpy
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from resilient.errors import ConfigError
+from resilient.state.encoding import pack
+from resilient.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.state.objects.marks import Mark, glance_at, is_same
+from resilient.state.objects.plain import (
+    MAX_SMALL_BYTES,
+    Declared,
+    Fields,
+    InPlace,
+    State,
+    StateDict,
+    has_state_dict,
+)
+from resilient.state.objects.values import (
+    Converter,
+    dump,
+    is_generator,
+    is_plain_object,
+    load,
+    num_bytes_in,
+)
+from resilient.state.objects.walk import (
+    ATOMS,
+    COPIED,
+    FRAMEWORKS,
+    IS_CODE,
+    UNPROTECTED,
+    Classifier,
+    Fate,
+    Verdict,
+    attributes_of,
+    belongs_to,
+    has_slots,
+    is_constant,
+    is_of_platform,
+    is_of_process,
+    is_readable,
+    names_of_framework,
+    script_values_in,
+    walk,
+)
+from resilient.torch_private.tensors import (
+    derived_attributes,
+    forward_hooks,
+    is_dtensor,
+    parameters_in,
+    submodules,
+    unwrapped,
+)
+
+STEP_COST = 1 << 24
+"""The cost of the marks that each step compares in one protected object; see `marks.MAX_COST`."""
+
+LATE = "a step does not compare all of a large value, or of a tensor on a device"
+"""The reason for a change that only `look` has found. The value is copied from then on."""
+
+OTHER_FORM = "the set-up gives this parameter another shape or type"
+"""The reason for a parameter with new `.data` that no recovery could write into the old one."""
+
+_LARGE = "it is large, and has not changed"
+_UNCOPYABLE = "a new process could not create its value"
+_TOO_MUCH = f"the changed attributes of a module may have only {MAX_SMALL_BYTES >> 20} MiB"
+_DESCRIBES = "it may describe another attribute or a hook that is not restored"
+_IN_THREAD = "a thread or a Fabric may use it at any time"
+_OTHER_CLASS = "the set-up creates a submodule of another class there"
+
+_LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
+_DELETED = "<resilient.deleted>"  # stands for the value of an attribute that does not exist
+
+_MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
+
+_form_of = attrgetter("shape", "dtype")
+
+_Key = tuple[str, str]  # the path of an owner, and the name of its attribute
+
+
+@dataclass
+class Surroundings:
+    """The things that the attributes of all protected objects share.
+
+    Attributes:
+        classifier: knows the protected objects.
+        converter: the one that will encode the fields.
+        has_new_hooks: returns whether the script has added hooks to its modules since `protect`.
+    """
+
+    classifier: Classifier = field(default_factory=Classifier)
+    converter: Converter = field(default_factory=Converter)
+    aliases: Aliases = NO_ALIASES
+    has_new_hooks: Callable[[], bool] = lambda: False
+
+
+@dataclass(eq=False)
+class _Watched:
+    """An object that attributes have had since `job.protect`, and that can change in place.
+
+    Attributes:
+        glance: None: each step compares the mark.
+    """
+
+    value: Any
+    holders: list[_Key]
+    mark: Mark
+    glance: Any = None
+
+
+class Attributes(Fields):
+    """The attributes of some objects that have changed since they were protected.
+
+    An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
+    one field. If it cannot be restored, one line names it, and the job goes on.
+
+    Args:
+        owners: the objects, by names that are the same in each call of the train function.
+        frameworks: the packages whose state the adapter restores itself. Their objects are left
+            alone, and so are the attributes that their classes assign.
+    """
+
+    def __init__(self, owners: Mapping[str, Any], frameworks: Iterable[str] = ()) -> None:
+        self.owners = dict(owners)
+        self._frameworks = (*FRAMEWORKS, *frameworks)
+        self._first: dict[_Key, Any] = {}
+        self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
+        self._changed: set[_Key] = set()
+        self._left_out: dict[_Key, str] = {}  # with the reason
+        self._news: dict[str, str] = {}  # see `take_news`
+        self._watched: list[_Watched] = []
+        self._mutated: list[_Watched] = []  # those that have changed, and have several holders
+        self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
+        self._has_committed = False
+        self._num_bytes = 0  # of the values that the current read has accepted
+
+    # ------------------------------------------------------------ at `job.protect`
+
+    def begin(self, name: str, surroundings: Surroundings) -> None:
+        """Take the current values as the first ones. `name` is that of the protected object."""
+        self._name, self._surroundings = name, surroundings
+        self._classifier = surroundings.classifier.variant(self.owners.values(), self._frameworks)
+        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
+        self._follow_owners()
+        known = (*FRAMEWORKS, *self._frameworks, *_MODELS)
+        for kind in {base for owner in self.owners.values() for base in type(owner).__mro__}:
+            if not is_of_platform(kind) and not belongs_to(kind, known):
+                surroundings.converter.packages.add(kind.__module__.partition(".")[0])
+        self._first = self._find_all()
+        self._converter.set_anchor("first", ((self._path_of(k), v) for k, v in self._mutable()))
+        self._watch(self._first)
+        for watched in self._watched:
+            path = self._path_of(watched.holders[0])
+            if watched.mark.cost <= STEP_COST and not watched.mark.blind_spots:
+                with suppress(ConfigError):
+                    plain = self._converter.to_plain(watched.value, path)
+                    self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
+        self._list_attributes()
+
+    def _follow_owners(self) -> None:
+        self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
+        self._has_slots = any(map(has_slots, set(map(type, self.owners.values()))))
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        """Return the names of the attributes that others look after."""
+        names = names_of_framework(owner, self._frameworks)
+        return names | {"training"} if isinstance(owner, nn.Module) else names
+
+    def _find_all(self) -> dict[_Key, Any]:
+        return {
+            (path, name): value
+            for path, owner in self.owners.items()
+            for name, value in attributes_of(owner).items()
+            if name not in self._ignored[path]
+        }
+
+    def _mutable(self) -> Iterator[tuple[_Key, Any]]:
+        """Yield the first values that are not flat."""
+        return (item for item in self._first.items() if not _is_flat(item[1]))
+
+    def _watch(self, values: Mapping[_Key, Any]) -> None:
+        """Take a mark of each of these values that can change in place."""
+        holders: dict[int, list[_Key]] = {}
+        for key, value in values.items():
+            if not (_is_flat(value) or is_constant(value)):
+                holders.setdefault(id(value), []).append(key)
+        for keys in holders.values():
+            mark = Mark(values[keys[0]], self._classifier, self._path_of(keys[0]))
+            if mark.cost or mark.blind_spots:
+                self._watched.append(_Watched(values[keys[0]], keys, mark))
+        cost = 0
+        for watched in sorted(self._watched, key=attrgetter("mark.cost")):
+            cost += watched.mark.cost
+            if cost > STEP_COST and watched.glance is None:
+                watched.glance = self._glance_at(watched)
+        self._join_marks()
+
+    def _join_marks(self) -> None:
+        """Prepare one comparison for the many small containers that a large model may have."""
+        exact = [watched for watched in self._watched if watched.glance is None]
+        self._joint = Mark.of_all(watched.mark for watched in exact)
+        self._apart = [w for w in self._watched if w.glance is not None or w.mark.has_arrays]
+
+    def _glance_at(self, watched: _Watched) -> Any:
+        return glance_at(watched.value, lambda part: self._classifier.classify(part) == COPIED)
+
+    def _path_of(self, key: _Key) -> str:
+        return ".".join(filter(None, (self._name, *key)))
+
+    # ------------------------------------------------------------ finding the changes
+
+    def _list_attributes(self) -> None:
+        """Find the new attributes, and prepare the comparison of those that have not changed."""
+        self._changed.update(self._find_all().keys() - self._first.keys() - self._left_out.keys())
+        read = attributes_of if self._has_slots else vars
+        self._dicts = {path: read(owner) for path, owner in self.owners.items()}
+        self._num_attributes = sum(map(len, self._dicts.values()))
+        self._keys = [key for key in self._first if key[0] in self._dicts]
+        self._owners_of_keys = [self._dicts[path] for path, _ in self._keys]
+        self._names = [name for _, name in self._keys]
+        self._first_values = [self._first[key] for key in self._keys]
+
+    def _find_changes(self) -> None:
+        """Add to `_changed`. Unless something has changed, Python loops only over the arrays."""
+        if self._has_slots or sum(map(len, self._dicts.values())) != self._num_attributes:
+            self._list_attributes()
+        keys = self._keys
+        now = list(map(dict.get, self._owners_of_keys, self._names, repeat(_DELETED)))
+        is_equal = all(map(is_, now, self._first_values))
+        for place in () if is_equal else compress(count(), map(is_not, now, self._first_values)):
+            key, value = keys[place], now[place]
+            is_known = key in self._changed or key in self._left_out
+            if not is_known and not is_same(self._first[key], value):
+                self._changed.add(key)
+                if value is _DELETED:  # a new attribute may have kept their number the same
+                    self._list_attributes()
+        suspects = self._watched if self._joint.has_changed() else self._apart
+        found = [watched for watched in suspects if self._has_changed(watched)]
+        if found or suspects is self._watched:
+            self._take_mutated(found)
+        for watched in self._mutated:
+            self._changed.update(self._holders_of(watched)[:1])
+
+    def _has_changed(self, watched: _Watched) -> bool:
+        if watched.glance is None:
+            return watched.mark.has_changed(may_wait=False)
+        return bool(watched.glance != self._glance_at(watched))
+
+    def _holders_of(self, watched: _Watched) -> list[_Key]:
+        """Return the attributes that still have an object. One of them is enough to restore it."""
+        return [key for key in watched.holders if self._value_of(key) is watched.value]
+
+    def _take_mutated(self, found: list[_Watched]) -> None:
+        for watched in found:
+            self._changed.update(self._holders_of(watched)[:1])
+            self._watched.remove(watched)
+            if len(watched.holders) > 1:
+                self._mutated.append(watched)
+        self._join_marks()
+
+    def _value_of(self, key: _Key) -> Any:
+        return self._dicts.get(key[0], {}).get(key[1], _DELETED)
+
+    def look(self, *, is_late: bool) -> None:
+        """Compare exactly what the steps only glance at. This waits for the device.
+
+        Args:
+            is_late: a committed step may lack a change that is found now, so a line must name it.
+        """
+        self._list_attributes()
+        self._find_changes()
+        found = [
+            watched
+            for watched in self._apart
+            if watched.glance is not None or watched.mark.is_on_device
+            if self._holders_of(watched) and watched.mark.has_changed()
+        ]
+        for watched in found if is_late else ():
+            if (key := self._holders_of(watched)[0]) not in self._changed:
+                self._news[self._path_of(key)] = LATE
+        self._take_mutated(found)
+
+    # ------------------------------------------------------------ the fate of a changed attribute
+
+    def _changed_values(self) -> dict[_Key, Any]:
+        """Return the attributes that have changed, and that were not left out so far."""
+        self._find_changes()
+        self._changed -= self._left_out.keys()
+        values = ((key, self._value_of(key)) for key in sorted(self._changed))
+        return {key: value for key, value in values if value is not _DELETED or key in self._first}
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        """Return the changed attributes that can be restored, and leave out the others."""
+        values, incomplete = {}, set()
+        self._num_bytes = 0
+        for key, value in self._changed_values().items():
+            if type(value) in ATOMS:
+                values[key] = value
+            elif self._is_no_state(key, value):
+                incomplete.add(key[0])
+            elif reason := self._obstacle(key, value):
+                self._leave_out(key, reason)
+            else:
+                values[key] = value
+        incomplete.update(
+            key[0]
+            for key in self._left_out
+            if self._value_of(key) is not self._first.get(key, _DELETED)
+        )
+        for key in self._flags_in(values, incomplete):
+            self._leave_out(key, _DESCRIBES)
+            del values[key]
+        return values
+
+    def _is_no_state(self, key: _Key, value: Any) -> bool:
+        """Return whether each call of the train function makes this value by itself.
+
+        This also holds for a function or a protected object that is filled in before the first
+        commit, as by `self.model = model` at the beginning of the training.
+        """
+        verdict = self._classifier.classify(value)
+        if (verdict.fate is not Fate.REFERENCE and verdict != IS_CODE) or isinstance(value, Tensor):
+            return verdict.fate is Fate.PROCESS
+        if not self._has_committed and self._first.get(key) is None:
+            self._of_set_up[key] = value
+        return key in self._of_set_up and is_same(self._of_set_up[key], value)
+
+    def _obstacle(self, key: _Key, value: Any) -> str:
+        """Return the reason why a changed attribute cannot be restored, or ""."""
+        tensors: list[Tensor] = []
+
+        def put(path: str, tensor: Tensor) -> str:
+            tensors.append(tensor)
+            return path
+
+        try:
+            plain = self._surroundings.converter.to_plain(value, self._field_path_of(key))
+            if reason := self._obstacle_of_size(plain):
+                return reason
+            pack(plain, "", put)
+        except ConfigError:
+            verdict = self._classifier.classify(value)
+            return verdict.reason if verdict.fate is Fate.LEFT_OUT else _UNCOPYABLE
+        return _UNCOPYABLE if any(map(self._is_uncopyable, tensors)) else ""
+
+    def _obstacle_of_size(self, plain: Any) -> str:
+        return ""
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return not is_readable(tensor) or (tensor.requires_grad and tensor.is_leaf)
+
+    def _field_path_of(self, key: _Key) -> str:
+        """Return the path under which `RankState` knows an attribute."""
+        return self._path_of(key)
+
+    def _flags_in(self, values: Mapping[_Key, Any], incomplete: set[str]) -> list[_Key]:
+        """Return the attributes that may say that something exists which a new process lacks.
+
+        Examples are `_is_ready` beside a new writer, and `cached_length` beside a large table. With
+        such a flag restored, the script would not create the other thing again. The name is only a
+        guess, so a line names each attribute that it leaves out.
+
+        Args:
+            incomplete: the owners in which an attribute has got a value that is not restored.
+        """
+        flags = [key for key, value in values.items() if self._is_flag(key[1], value)]
+        booleans = {key for key in flags if type(values[key]) is bool}
+        has_hooks = bool(booleans) and self._surroundings.has_new_hooks()
+        return [key for key in flags if key[0] in incomplete or (has_hooks and key in booleans)]
+
+    def _is_flag(self, name: str, value: Any) -> bool:
+        return name.startswith("_") or type(value) is bool
+
+    def _leave_out(self, key: _Key, reason: str) -> None:
+        self._left_out[key] = reason
+        if not self._knows_its_state(key):
+            self._news[self._path_of(key)] = reason
+
+    def _knows_its_state(self, key: _Key) -> bool:
+        """Return whether the class of an owner says by itself what its state is."""
+        return any(
+            not vars(base).keys().isdisjoint(("state_dict", "get_extra_state"))
+            for base in type(self.owners[key[0]]).__mro__
+            if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *_MODELS))
+        )
+
+    # ------------------------------------------------------------ for `RankState`
+
+    def objects(self) -> dict[str, Any]:
+        found = ((key, value) for key, value in self._find_all().items() if not _is_flat(value))
+        classify = self._classifier.classify
+        return self._fields_of({k: v for k, v in found if classify(v).fate is not Fate.PROCESS})
+
+    def read(self) -> dict[str, Any]:
+        fields = self._fields_of(self._restored_values())
+        return fields | {_LEFT_OUT: sorted(self._left_out)} if self._left_out else fields
+
+    def write(self, values: dict[str, Any]) -> None:
+        new = self._attributes_in({k: v for k, v in values.items() if k != _LEFT_OUT})
+        for key in self._restored_values().keys() - new.keys() - {*values.get(_LEFT_OUT, ())}:
+            first = self._first.get(key, _DELETED)
+            if content := self._first_content.get(id(first)):
+                holders = (holder for holder, value in self._mutable() if value is first)
+                self._converter.from_plain(load(content), self._path_of(next(holders)))  # fills it
+            self._set(key, first)
+        for key, value in new.items():
+            if key[0] in self.owners:  # else another pipeline stage has this module now
+                self._set(key, value)
+                self._changed.add(key)
+        self._list_attributes()
+
+    def _set(self, key: _Key, value: Any) -> None:
+        owner, name = self.owners[key[0]], key[1]
+        if type(value) is str and value == _DELETED:
+            with suppress(AttributeError):
+                object.__delattr__(owner, name)
+        elif has_slots(type(owner)):
+            object.__setattr__(owner, name, value)
+        else:
+            vars(owner)[name] = value
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        return {f"{path}.{name}": value for (path, name), value in values.items()}
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        """Return the inverse of `_fields_of`."""
+        return {key.rpartition(".")[::2]: value for key, value in fields.items()}
+
+    def take_news(self, *, is_commit: bool) -> dict[str, str]:
+        """Return the reason for each path that a line must name, and forget them."""
+        news, self._news = self._news, {}
+        self._has_committed |= is_commit
+        return news
+
+    def blind_spots(self) -> dict[str, str]:
+        """Return the reason for each path whose changes cannot be seen."""
+        return {
+            path: reason
+            for watched in self._watched
+            if not self._knows_its_state(watched.holders[0])
+            for path, reason in watched.mark.blind_spots.items()
+        }
+
+    def fates(self) -> Iterator[tuple[str, Verdict]]:
+        """Yield the verdict of each attribute, and of each part that is not copied with it."""
+        restored = self._restored_values()
+        watched = {key: watched for watched in self._watched for key in watched.holders}
+        for key, value in self._find_all().items():
+            path = self._path_of(key)
+            if key in self._left_out:
+                yield path, Verdict(Fate.LEFT_OUT, self._left_out[key])
+            elif key in restored:
+                yield path, Verdict(Fate.COPIED, "it has changed")
+            elif key in watched and watched[key].glance is not None:
+                yield path, Verdict(Fate.LEFT_OUT, watched[key].mark.blind_spots.get(path, _LARGE))
+            else:
+                for place, _, verdict in walk(path, value, self._classifier.classify):
+                    if verdict != COPIED:
+                        yield place, verdict
+                    elif place == path:
+                        yield path, Verdict(Fate.COPIED, "each step looks for a change")
+
+
+class PlainObject(Attributes):
+    """An object without `state_dict()`. Its small attributes are one field, because they are valid
+    only together. The script has asked for this object, so a new value that cannot be kept is
+    refused, and so is a new module.
+
+    Args:
+        names: the attributes to keep. None: all.
+    """
+
+    def __init__(self, owner: Any, names: Iterable[str] | None = None) -> None:
+        super().__init__({"": owner})
+        self._frameworks, self._wanted = (), names and frozenset(names)
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        return frozenset(attributes_of(owner).keys() - self._wanted if self._wanted else ())
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        values = {}
+        for key, value in self._changed_values().items():
+            if is_of_process(value) or (self._wanted and key[1] not in self._wanted):
+                continue
+            # The set-up may have put a helper here that works by itself, such as a log writer.
+            is_helper = value is self._first.get(key) and type(value) not in ATOMS
+            reason = self._obstacle(key, value) if is_helper else ""
+            parts = walk("", value, self._classifier.classify) if reason else ()
+            if reason and all(verdict != UNPROTECTED for _, _, verdict in parts):
+                self._leave_out(key, reason)
+            else:
+                values[key] = value
+        return values
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return False
+
+    def objects(self) -> dict[str, Any]:
+        found = self._find_all().items()
+        return {name: value for (_, name), value in found if not is_of_process(value)}
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        small = {name: value for (_, name), value in values.items()}
+        large = [name for name, value in small.items() if num_bytes_in(value) > MAX_SMALL_BYTES]
+        return {**{name: small.pop(name) for name in large}, "": small}
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        values = {**fields.get("", {}), **fields}
+        return {("", name): value for name, value in values.items() if name}
+
+
+class ModuleAttributes(Attributes):
+    """The attributes of a module and its submodules, `requires_grad`, and the states of metrics.
+
+    All attributes with the same name are one field, with the values by submodule. So a field is the
+    same for all stages of a pipeline. Attributes are never large fields, because a module that
+    keeps its last activations must not turn the state of each rank into a shard.
+
+    Args:
+        taken: the ids of modules whose attributes another object keeps.
+    """
+
+    def __init__(self, module: nn.Module, taken: Iterable[int] = ()) -> None:
+        super().__init__({})
+        self._module, self._taken = module, set(taken)
+        self.metrics = {
+            f"{path}.metric_state".lstrip("."): PlainObject(
+                part,
+                [*part.metric_state, "_update_count"],  # type: ignore[misc]
+            )
+            for path, part in submodules(module).items()
+            if hasattr(type(part), "metric_state")
+        }
+        self._find_parts()
+        self._first_trained = {path: param.requires_grad for path, param in self._params.items()}
+
+    def _find_parts(self) -> None:
+        parts = submodules(self._module).items()
+        self.owners = {k: v for k, v in parts if not isinstance(v, DistributedDataParallel)}
+        self._params = dict(parameters_in(self._module))
+        self._forms = list(map(_form_of, self._params.values()))
+        self._seen_trained: list[bool] = []
+        self._trained: dict[str, bool] = {}  # where it differs from the first value
+
+    def begin(self, name: str, surroundings: Surroundings) -> None:
+        super().begin(name, surroundings)
+        for key, metric in self.metrics.items():
+            metric.begin(f"{name}.{key}", surroundings)
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        if id(owner) in self._taken or unwrapped(owner) is not owner:
+            return frozenset(vars(owner)) - {"training"}
+        states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
+        return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
+
+    def _find_all(self) -> dict[_Key, Any]:
+        found = super()._find_all()
+        for path, owner in self.owners.items() if self._taken else ():
+            if id(owner) in self._taken:  # also those that it has got since `begin`
+                for name in vars(owner).keys() - {"training"}:
+                    found.pop((path, name), None)
+        return found
+
+    def follow_module(self) -> None:
+        """Watch the submodules and the parameters that the module has now."""
+        self._find_changes()
+        before = self.owners
+        self._find_parts()
+        self._follow_owners()
+        new = {path for path, owner in self.owners.items() if before.get(path) is not owner}
+        for path in new if self._has_committed else ():
+            if type(before.get(path)) is not type(self.owners[path]):
+                self._news[self._path_of((path, ""))] = _OTHER_CLASS
+        # Only a constant can be compared with that of the submodule which was there before.
+        now = {key: value for key, value in self._find_all().items() if key[0] in new}
+        for key in [key for key in self._first if key[0] in new and key not in now]:
+            del self._first[key]
+        mutable = {key: value for key, value in now.items() if not is_constant(value)}
+        self._first |= mutable
+        self._changed = {key for key in self._changed if key[0] in self.owners.keys() - new}
+        self._watch(mutable)
+        self._list_attributes()
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        values = super()._restored_values()
+        # A mode that has returned to its first value would else stay in each record.
+        for key, value in list(values.items()):
+            if type(value) in ATOMS and is_same(self._first.get(key, _DELETED), value):
+                self._changed.remove(key)
+                del values[key]
+        return values
+
+    def take_news(self, *, is_commit: bool) -> dict[str, str]:
+        # The forms are not kept in a list, which would wake the garbage collector in each step.
+        if is_commit and any(map(ne, map(_form_of, self._params.values()), self._forms)):
+            forms = list(map(_form_of, self._params.values()))
+            for path, before, now in zip(self._params, self._forms, forms, strict=True):
+                # DeepSpeed empties the parameters that it has divided among the ranks.
+                if before != now and 0 not in (*before[0], *now[0]):
+                    self._news[f"{self._name}.{path}"] = OTHER_FORM
+            self._forms = forms
+        return super().take_news(is_commit=is_commit)
+
+    def _obstacle_of_size(self, plain: Any) -> str:
+        if (num_bytes := self._num_bytes + num_bytes_in(plain)) > MAX_SMALL_BYTES:
+            return _TOO_MUCH
+        self._num_bytes = num_bytes
+        return ""
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return is_dtensor(tensor) or super()._is_uncopyable(tensor)
+
+    def _field_path_of(self, key: _Key) -> str:
+        return f"{self._name}.{key[1]}.{key[0]}"
+
+    def _is_flag(self, name: str, value: Any) -> bool:
+        return name.startswith("_") or "cache" in name
+
+    def _knows_its_state(self, key: _Key) -> bool:
+        bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
+        is_stock = bool(bases) and all(belongs_to(base, _MODELS) for base in bases)
+        return (is_stock and key[1].startswith("_")) or super()._knows_its_state(key)
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        fields: dict[str, dict[str, Any]] = {}
+        for (path, name), value in values.items():
+            fields.setdefault(name, {})[path] = value
+        return fields
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        return {(path, name): v for name, values in fields.items() for path, v in values.items()}
+
+    def read(self) -> dict[str, Any]:
+        seen = list(map(attrgetter("requires_grad"), self._params.values()))
+        if seen != self._seen_trained:
+            now = zip(self._params, seen, strict=True)
+            self._trained = {k: flag for k, flag in now if flag != self._first_trained.get(k)}
+            self._seen_trained = seen
+        fields = super().read() | {key: metric.read() for key, metric in self.metrics.items()}
+        return fields | {"requires_grad": self._trained} if self._trained else fields
+
+    def write(self, values: dict[str, Any]) -> None:
+        values = dict(values)
+        for key, metric in self.metrics.items():
+            metric.write(values.pop(key, {}))
+        for path, flag in (self._first_trained | values.pop("requires_grad", {})).items():
+            if path in self._params and self._params[path].requires_grad != flag:
+                self._params[path].requires_grad_(flag)
+        super().write(values)
+
+
+def _is_flat(value: Any) -> bool:
+    """Return whether a value is an atom or a tuple of atoms, as most settings of modules are."""
+    return ATOMS.issuperset(map(type, value if type(value) is tuple else (value,)))
+
+
+def watch_hooks(modules: Iterable[nn.Module]) -> Callable[[], bool]:
+    """Return a function for `Surroundings.has_new_hooks`. The runtime's own hooks do not count."""
+    parts = [part for module in modules for part in module.modules()]
+    dicts = [hooks for part in parts for hooks in forward_hooks(part)]
+
+    def count_hooks() -> int:
+        hooks = (hook for hooks in filter(None, dicts) for hook in hooks.values())
+        return sum(not belongs_to(hook, ["resilient"]) for hook in hooks)
+
+    first = count_hooks()
+    return lambda: count_hooks() > first
+
+
+class ThreadValues:
+    """Watches the values that a script keeps in the objects of its process; see `is_of_process`.
+
+    No restore writes to these values, because a running thread may use them at any time.
+
+    Args:
+        objects: the protected objects by name.
+        parts: all objects inside them by path. They are restored, also if a thread refers to them.
+    """
+
+    def __init__(
+        self, objects: Mapping[str, Any], parts: Mapping[str, Any], classifier: Classifier
+    ) -> None:
+        self._classifier = classifier.variant([*objects.values(), *parts.values()])
+        self._holders = {path: part for path, part in parts.items() if is_of_process(part)}
+        # An object may get a new thread at any time. A container with a new one is refused.
+        self._owners = {
+            name: owner
+            for name, owner in objects.items()
+            if is_plain_object(owner)
+            and not has_state_dict(owner)
+            and not isinstance(owner, Fields)
+        }
+        for name, owner in objects.items():
+            if isinstance(owner, Attributes):
+                self._owners |= {f"{name}.{path}": part for path, part in owner.owners.items()}
+        self._first = {k: (v, Mark(v, self._classifier)) for k, v in self._read_values().items()}
+
+    def _read_values(self) -> dict[str, Any]:
+        holders = self._holders | {
+            f"{name}.{attribute}": part
+            for name, owner in self._owners.items()
+            for attribute, part in attributes_of(owner).items()
+            if is_of_process(part)
+        }
+        return {
+            f"{path}.{name}": value
+            for path, holder in holders.items()
+            for name, value in script_values_in(holder).items()
+        }
+
+    def changed(self, *, is_thorough: bool) -> dict[str, str]:
+        """Return the reason for each path whose value is not as the set-up has made it."""
+
+        def has_changed(path: str, value: Any) -> bool:
+            if path not in self._first or not is_same(self._first[path][0], value):
+                return True
+            mark = self._first[path][1]
+            is_due = is_thorough or mark.cost <= STEP_COST
+            return is_due and mark.has_changed(may_wait=is_thorough)
+
+        return {k: _IN_THREAD for k, value in self._read_values().items() if has_changed(k, value)}
+
+
+def fields_of(name: str, value: Any) -> Fields:
+    """Return the fields of an object that is neither a module nor an optimizer.
+
+    Raises:
+        ConfigError: the state of the object cannot be read, or not be written in place.
+    """
+    if isinstance(value, Fields):
+        return value
+    if isinstance(value, State):
+        return Declared(value)
+    if has_state_dict(value):
+        return StateDict(value)
+    if isinstance(value, (list, dict, set, deque, Tensor, numpy.ndarray)) or is_generator(value):
+        return InPlace(name, value)
+    if not is_plain_object(value):
+        raise ConfigError(
+            f"job.protect({name}=...) has the type {type(value).__name__}, which cannot be "
+            f"restored in place: write stats = resilient.State({name}=...) and protect stats, or "
+            "pass an object with state_dict() and load_state_dict()"
+        )
+    for attribute, item in attributes_of(value).items():
+        is_output = isinstance(item, io.IOBase) and (item.closed or not item.readable())
+        if hasattr(type(item), "__next__") and not is_output:
+            raise ConfigError(
+                f"{name}.{attribute} is an iterator, whose position cannot be read: give "
+                f"{type(value).__name__} the methods state_dict() and load_state_dict()"
+            )
+    return PlainObject(value)

@@ -1,0 +1,289 @@
+"""Each attribute of a module, a callback or a plain object is restored, or is named in a line."""
+
+from __future__ import annotations
+
+import enum
+import http
+import itertools
+import sys
+import threading
+import types
+
+import numpy
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+
+from resilient.errors import ConfigError
+from resilient.state.objects import marks
+from resilient.state.objects.attributes import Attributes
+from resilient.state.objects.marks import mark_of
+from resilient.state.objects.nested import with_nested
+from resilient.state.objects.walk import is_value
+from tests.components.state.test_rank_state import Meter, attached, committed
+
+HOLDERS = ["module", "callback", "plain"]
+
+
+class Phase(enum.Enum):
+    WARM, COLD = 1, 2
+
+
+class Rank:
+    """A holder with these attributes, and the state of its rank."""
+
+    def __init__(self, kind: str, **attributes) -> None:
+        self.holder = nn.Linear(1, 1) if kind == "module" else Meter()
+        vars(self.holder).update(attributes)
+        given = {
+            "module": lambda: nn.Sequential(self.holder),
+            "callback": lambda: Attributes({"0": self.holder}),
+            "plain": lambda: self.holder,
+        }[kind]()
+        self.path = "x" if kind == "plain" else "x.0"
+        self.notes: list[str] = []
+        self.state = attached({"x": given}, notes=self.notes)
+
+    def take_over(self, old: Rank, step: int = 5) -> None:
+        self.state.restore(committed(old.state, step), old.state.by_step[step])
+
+    @property
+    def named(self) -> list[str]:
+        paths = [line.partition(" has changed")[0].partition(": ")[2] for line in self.notes]
+        return [path.replace(f"{self.path}.", "") for path in paths]
+
+
+def deep(value):
+    for _ in range(8):
+        value = {"in": [value]}
+    return value
+
+
+def bottom(value):
+    return bottom(value["in"][0]) if isinstance(value, dict) else value
+
+
+CHANGES = {  # the first value, its change, and how to read it
+    "numpy scalar": (lambda: 0.0, lambda v: v + numpy.float64(1), repr),
+    "numpy boolean": (lambda: False, lambda v: numpy.True_, repr),
+    "boolean": (lambda: False, lambda v: True, repr),
+    "enum": (lambda: Phase.WARM, lambda v: Phase.COLD, repr),
+    "enum of a library": (lambda: None, lambda v: http.HTTPStatus.OK, repr),
+    "new tensor": (lambda: None, lambda v: torch.ones(2), repr),
+    "deep": (lambda: deep([0]), lambda v: bottom(v).append(1) or v, repr),
+    "key": (lambda: {"a": 1}, lambda v: v.update(b=v.pop("a")) or v, repr),
+    "long list": (lambda: [0] * 50_000, lambda v: v.__setitem__(7, 1) or v, sum),
+    "array": (lambda: numpy.zeros(50_000), lambda v: v.put(7, 1) or v, sum),
+    ".data": (lambda: torch.zeros(50_000), lambda v: v.data.__setitem__(7, 1) or v, torch.sum),
+    "view": (lambda: torch.zeros(50_000), lambda v: v.numpy().put(7, 1) or v, torch.sum),
+    "object": (Meter, lambda v: v.values.append(1) or v, vars),
+}
+
+
+@pytest.mark.parametrize("kind", HOLDERS)
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_change_is_restored(kind, change):
+    make, write, read = CHANGES[change]
+    for name in ("value", "_value", "cached"):
+        old, new = Rank(kind, **{name: make()}), Rank(kind, **{name: (first := make())})
+        old.state.commit(3)
+        before = getattr(old.holder, name)
+        setattr(old.holder, name, after := write(before))
+        new.take_over(old)
+        assert read(getattr(new.holder, name)) == read(after) != read(make())
+        assert (getattr(new.holder, name) is first) == (after is before)
+        assert old.notes == new.notes == []
+
+
+@pytest.mark.parametrize("kind", HOLDERS)
+def test_deleted_and_shared_attributes(kind):
+    def make():
+        return Rank(kind, gone=1, first=(shared := [0]), second=shared)
+
+    old, new = make(), make()
+    del old.holder.gone
+    old.holder.added = 2
+    old.holder.first.append(1)
+    old.state.commit(3)
+    old.holder.first = None
+    old.holder.second.append(2)
+    new.take_over(old)
+    assert not hasattr(new.holder, "gone")
+    assert (new.holder.added, new.holder.first, new.holder.second) == (2, None, [0, 1, 2])
+
+
+@pytest.mark.parametrize("kind", HOLDERS)
+@pytest.mark.parametrize("moment", ["fault", "comparison"])
+def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch):
+    rank = Rank(kind, data=numpy.zeros(1 << 22), same=numpy.zeros(1 << 22))
+    with monkeypatch.context() as patches:
+        patches.setattr(marks, "_content_of", None)
+        rank.state.commit(5)
+        rank.holder.data[7] = 1
+        rank.state.commit(6)
+    rank.state.detach(resets=True) if moment == "fault" else rank.state.commit(8)
+    assert rank.named[0] == "data" and "the steps before now lack" in rank.notes[0]
+
+
+def test_what_no_mark_can_see_is_named_at_a_restore(monkeypatch):
+    monkeypatch.setattr(marks, "MAX_COST", 1 << 20)
+    constant = numpy.frombuffer(bytes(1 << 21))
+
+    def make():
+        values = {"data": numpy.zeros(1 << 20), "ids": itertools.count(), "constant": constant}
+        return Rank("module", **values, lock=threading.Lock(), act=torch.relu)
+
+    old, new = make(), make()
+    new.take_over(old)
+    assert not old.notes
+    assert [line.partition(" is as")[0] for line in new.notes] == ["x.0.data", "x.0.ids"]
+
+
+@pytest.mark.parametrize("kind", ["module", "callback"])
+@pytest.mark.parametrize("value", [torch.tanh, nn.Linear(1, 1), iter([1]), [print]], ids=type)
+def test_what_cannot_be_copied_is_named_once_with_its_flags(kind, value):
+    old, new = (Rank(kind, helper=None, _is_ready=False, count=0) for _ in range(2))
+    old.state.commit(1)
+    vars(old.holder).update(helper=value, _is_ready=True, count=1)
+    old.state.commit(2)
+    new.take_over(old)
+    assert old.named == ["helper", "_is_ready"]
+    assert (new.holder.helper, new.holder._is_ready, new.holder.count) == (None, False, 1)
+
+
+def test_a_flag_for_a_hook_is_not_restored():
+    old, new = Rank("module", _is_hooked=False), Rank("module", _is_hooked=False)
+    old.holder.register_forward_hook(lambda *_: None)
+    old.holder._is_hooked = True
+    new.take_over(old)
+    assert old.named == ["_is_hooked"] and not new.holder._is_hooked
+
+
+def test_a_module_keeps_no_large_attribute():
+    old, new = (Rank("module", table=None, cached_length=0, count=0) for _ in range(2))
+    vars(old.holder).update(table=torch.ones(1 << 19), cached_length=9, count=1)
+    new.take_over(old)
+    assert old.named == ["table", "cached_length"]
+    assert (new.holder.table, new.holder.cached_length, new.holder.count) == (None, 0, 1)
+
+
+def test_a_plain_object_may_have_a_helper_but_gets_no_module():
+    rank = Rank("plain", writer=types.SimpleNamespace(write=print, num_lines=0))
+    rank.holder.writer.num_lines += 1
+    rank.state.commit(1)
+    assert rank.named == ["writer"]
+    rank.holder.values.append(nn.Linear(1, 1))
+    with pytest.raises(ConfigError, match="is a Linear inside another object"):
+        rank.state.commit(2)
+
+
+def test_a_submodule_of_another_class_is_named():
+    model, notes = nn.Sequential(nn.Dropout()), []
+    state = attached({"model": model}, notes=notes)
+    state.commit(1)
+    model[0] = nn.Identity()
+    state.follow_modules([])
+    state.commit(2)
+    assert len(notes) == 1 and "model.0 has changed" in notes[0]
+
+
+def test_a_parameter_of_another_type_is_named_at_its_commit():
+    rank = Rank("module")
+    rank.holder.bias.data = rank.holder.bias.data.double()
+    rank.state.commit(5)
+    assert rank.named == ["bias"] and "a fault would now end the job" in rank.notes[0]
+
+
+@pytest.mark.filterwarnings("ignore:.*weight_norm")
+def test_the_modules_of_torch_need_no_field_and_no_line():
+    layers = [nn.Linear(4, 4) for _ in range(3)]
+    prune.identity(layers[0], "weight")
+    model = nn.Sequential(
+        layers[0],
+        nn.utils.weight_norm(layers[1]),
+        nn.utils.spectral_norm(layers[2]),
+        nn.TransformerEncoderLayer(4, 2, 4),
+        nn.LSTM(4, 4),
+    )
+    notes: list[str] = []
+    state = attached({"model": model}, notes=notes, others=[*model.parameters(), *model.buffers()])
+    for step in (1, 2, 3):
+        model(torch.ones(2, 4))[0].sum().backward()
+        torch.optim.SGD(model.parameters()).step()
+        model.train(step != 2)
+        snapshot = committed(state, step)
+    state.restore(snapshot, state.by_step[3])
+    assert not notes and state._objects["model"].read() == {}
+
+
+def test_a_step_makes_no_call_for_each_submodule():
+    def num_calls(num_layers: int) -> int:
+        model = nn.Sequential(*(nn.Conv1d(1, 1, 1) for _ in range(num_layers)))
+        for layer in model:
+            layer.options = {"scale": [1.0]}
+        state, events = attached({"model": model}), []
+        fields = state._objects["model"]
+        fields.read()
+        sys.setprofile(lambda frame, event, argument: events.append(event))
+        fields.read()
+        sys.setprofile(None)
+        return events.count("call")
+
+    assert num_calls(100) == num_calls(2)
+
+
+class Base:
+    """A stand-in for the class of a framework."""
+
+    __module__ = "framework.trainer"
+
+    def __init__(self) -> None:
+        self.setting, self._private, self.state = 1, 0, types.SimpleNamespace()
+
+    def step(self) -> None:
+        self.clock, self.state.epoch = 1, 1
+
+
+def test_the_class_decides_what_belongs_to_a_framework():
+    trainer = type("Installed", (Base,), {"__module__": "installed.trainer"})()
+    fields = Attributes({"trainer": trainer}, ["framework"])
+    attached({"x": fields}, notes=(notes := []))
+    trainer.step()
+    vars(trainer).update(setting=2, _private=1, epoch=3, other=Base())
+    assert fields.read() == {"trainer.setting": 2, "trainer.epoch": 3} and not notes
+
+
+def test_an_optimizer_in_a_module_is_found_under_any_name_and_in_any_package():
+    model = nn.Linear(1, 1)
+    model._cache = torch.optim.SGD(model.parameters())
+    assert list(with_nested({"x": model}, lambda value: value)) == ["x", "x/_cache"]
+
+
+def test_the_table_of_paths():
+    model = nn.Linear(1, 1)
+    owner = types.SimpleNamespace(count=0, act=print, model=model, weights=[model.weight.detach()])
+    owner.thread, owner.data = threading.Thread(), numpy.zeros(1 << 22)
+    state = attached({"model": model, "x": owner}, others=model.parameters())
+    assert {path: verdict.fate.value for path, verdict in state.fates() if path[0] == "x"} == {
+        "x.count": "copied",
+        "x.act": "left out",
+        "x.model": "by reference",
+        "x.weights": "copied",
+        "x.weights.0": "alias",
+        "x.thread": "of the process",
+        "x.data": "left out",
+    }
+
+
+def test_values_and_marks_have_no_limit_of_depth():
+    value = inner = [numpy.float32(1), Phase.WARM, torch.zeros(1)]
+    for _ in range(2000):
+        value = [value]
+    inner.append(value)
+    first = mark_of(value)
+    assert is_value(value) and not is_value(value, max_bytes=100) and first == mark_of(value)
+    inner[2].data += 1
+    assert first != mark_of(value)
+    inner.append(print)
+    assert not is_value(value)
