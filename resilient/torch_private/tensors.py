@@ -161,8 +161,9 @@ def forward_hooks(module: nn.Module) -> tuple[dict[int, Any], dict[int, Any]]:
 
 
 def derived_attributes(module: nn.Module) -> list[str]:
-    """Return the attributes that torch computes from the parameters in each forward pass."""
+    """Return the attributes that torch derives from the parameters of a module by itself."""
     names = ["_flat_weights", "_flat_weight_refs"] if isinstance(module, nn.RNNBase) else []
+    names += ["_c"] if isinstance(module, torch.jit.ScriptModule) else []  # its twin in C++
     return names + [
         getattr(hook, "_tensor_name", getattr(hook, "name", ""))
         for hook in module._forward_pre_hooks.values()  # of pruning, weight norm and spectral norm

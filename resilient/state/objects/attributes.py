@@ -16,12 +16,14 @@ and a `Mark` shows each change of them. Three cases need a line:
 from __future__ import annotations
 
 import io
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, is_dataclass
 from itertools import compress, count, repeat
 from operator import attrgetter, is_, is_not, ne
+from types import SimpleNamespace
 from typing import Any
 
 import numpy
@@ -99,6 +101,8 @@ _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that do
 
 _MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
+_OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
+
 _form_of = attrgetter("shape", "dtype")
 
 _Key = tuple[str, str]  # the path of an owner, and the name of its attribute
@@ -149,6 +153,7 @@ class Attributes(Fields):
     def __init__(self, owners: Mapping[str, Any], frameworks: Iterable[str] = ()) -> None:
         self.owners = dict(owners)
         self._frameworks = (*FRAMEWORKS, *frameworks)
+        self._options: dict[str, Any] = {}  # see `_find_options`
         self._first: dict[_Key, Any] = {}
         self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
         self._changed: set[_Key] = set()
@@ -166,8 +171,11 @@ class Attributes(Fields):
         """Take the current values as the first ones. `name` is that of the protected object."""
         self._name, self._surroundings = name, surroundings
         self._classifier = surroundings.classifier.variant(self.owners.values(), self._frameworks)
-        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
         self._follow_owners()
+        if options := self._find_options():
+            self._options, self._classifier = options, self._classifier.variant(options.values())
+            self._follow_owners()
+        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
         known = (*FRAMEWORKS, *self._frameworks, *_MODELS)
         for kind in {base for owner in self.owners.values() for base in type(owner).__mro__}:
             if not is_of_platform(kind) and not belongs_to(kind, known):
@@ -183,7 +191,20 @@ class Attributes(Fields):
                     self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
         self._list_attributes()
 
+    def _find_options(self) -> dict[str, Any]:
+        """Return the namespaces and the dataclasses in the attributes, by path.
+
+        They become owners, so that only their changed attributes return. A copy of the whole object
+        would undo the options with which a user starts the job again.
+        """
+        found: dict[int, tuple[str, Any]] = {}
+        for key, value in self._find_all().items():
+            if type(value) not in ATOMS and _is_options(type(value)):
+                found.setdefault(id(value), (".".join(filter(None, key)), value))
+        return {k: v for k, v in found.values() if self._classifier.classify(v) == COPIED}
+
     def _follow_owners(self) -> None:
+        self.owners |= self._options
         self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
         self._has_slots = any(map(has_slots, set(map(type, self.owners.values()))))
 
@@ -500,6 +521,9 @@ class PlainObject(Attributes):
         super().__init__({"": owner})
         self._frameworks, self._wanted = (), names and frozenset(names)
 
+    def _find_options(self) -> dict[str, Any]:
+        return {}
+
     def _ignored_in(self, owner: Any) -> frozenset[str]:
         return frozenset(attributes_of(owner).keys() - self._wanted if self._wanted else ())
 
@@ -574,6 +598,8 @@ class ModuleAttributes(Attributes):
             metric.begin(f"{name}.{key}", surroundings)
 
     def _ignored_in(self, owner: Any) -> frozenset[str]:
+        if not isinstance(owner, nn.Module):
+            return _OF_SAVING if belongs_to(type(owner), _MODELS) else frozenset()
         if id(owner) in self._taken or unwrapped(owner) is not owner:
             return frozenset(vars(owner)) - {"training"}
         states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
@@ -673,6 +699,12 @@ class ModuleAttributes(Attributes):
             if path in self._params and self._params[path].requires_grad != flag:
                 self._params[path].requires_grad_(flag)
         super().write(values)
+
+
+def _is_options(kind: type) -> bool:
+    return (issubclass(kind, (Namespace, SimpleNamespace)) or is_dataclass(kind)) and not has_slots(
+        kind
+    )
 
 
 def _is_flat(value: Any) -> bool:

@@ -113,6 +113,16 @@ def test_deleted_and_shared_attributes(kind):
     assert (new.holder.added, new.holder.first, new.holder.second) == (2, None, [0, 1, 2])
 
 
+@pytest.mark.parametrize("kind", ["module", "callback"])
+def test_only_the_changed_options_return(kind):
+    old, new = (Rank(kind, args=types.SimpleNamespace(rate=rate, seen=[])) for rate in (1, 2))
+    args = new.holder.args
+    old.holder.args.epoch = 3
+    old.holder.args.seen.append(1)
+    new.take_over(old)
+    assert new.holder.args is args and vars(args) == {"rate": 2, "seen": [1], "epoch": 3}
+
+
 @pytest.mark.parametrize("kind", HOLDERS)
 @pytest.mark.parametrize("moment", ["fault", "comparison"])
 def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch):

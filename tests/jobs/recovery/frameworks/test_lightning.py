@@ -44,7 +44,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
     expected = reference(unbroken, "lightning", *arguments)
     faults = ["--inject=kill:rank=1,step=9"]
     run = finish(launch, "lightning", *arguments, *dies(*PLACES["lightning"]), faults=faults)
-    assert run.generations == 5, run.text()
+    assert run.generations == 5 and "job.protect" not in run.stderr, run.text()
     assert_same_state(run, expected)
     assert logged(run) == logged(expected)
 
