@@ -43,7 +43,7 @@ from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import Shard, derived_ids, shards_in
 from resilient.state.objects.values import is_generator
-from resilient.state.objects.walk import Fate, Verdict, attributes_of
+from resilient.state.objects.walk import Fate, Ruling, attributes_of
 from resilient.state.small.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
@@ -53,7 +53,7 @@ NUM_COLUMNS = 7
 _WITHOUT_STATE = (type, ModuleType, FunctionType, MethodType, DataLoader)
 _KNOWN_ATTRIBUTES = frozenset({*vars(nn.Module()), "state", "param_groups"})
 """Attributes of modules and optimizers whose content has other roles."""
-_KEPT = Verdict(Fate.REFERENCE, "a replica or a checkpoint has these tensors")
+_KEPT = Ruling(Fate.REFERENCE, "a replica or a checkpoint has these tensors")
 _MAX_DEPTH = 20
 _TF32_EPSILON = 2.0**-10
 _inputs: dict[int, list[int]] = {}
@@ -215,23 +215,23 @@ class Recorder:
         with open(self._path, "ab") as file:
             file.write(msgspec.json.encode(line) + b"\n")
 
-    def write_paths(self, of_rank: Iterable[tuple[str, Verdict]]) -> None:
+    def write_paths(self, of_rank: Iterable[tuple[str, Ruling]]) -> None:
         """Write the fate of each path. `of_rank` has the result of `RankState.fates`."""
-        verdicts = dict(of_rank)
+        rulings = dict(of_rank)
         for name, value in self._objects.items():
             if isinstance(value, Replicated) and not isinstance(value, JobLoader):
                 continue  # it belongs to the runtime
             if isinstance(value, nn.Module):
-                verdicts[f"{name}.parameters()"] = _KEPT
-                verdicts[f"{name}.buffers()"] = Verdict(Fate.COPIED, "they are state as a whole")
+                rulings[f"{name}.parameters()"] = _KEPT
+                rulings[f"{name}.buffers()"] = Ruling(Fate.COPIED, "they are state as a whole")
             elif isinstance(value, Optimizer):
-                verdicts[f"{name}.state"] = _KEPT
-                verdicts[f"{name}.param_groups"] = Verdict(Fate.COPIED, "they are state as a whole")
+                rulings[f"{name}.state"] = _KEPT
+                rulings[f"{name}.param_groups"] = Ruling(Fate.COPIED, "they are state as a whole")
             elif isinstance(value, (Protectable, LRScheduler, torch.amp.GradScaler)):
-                verdicts[name] = Verdict(Fate.COPIED, "its state_dict() decides")
+                rulings[name] = Ruling(Fate.COPIED, "its state_dict() decides")
                 if isinstance(value, Protectable) and value.tensors():
-                    verdicts[f"{name}.tensors()"] = _KEPT
-        rows = [(path, fate.value, reason) for path, (fate, reason) in verdicts.items()]
+                    rulings[f"{name}.tensors()"] = _KEPT
+        rows = [(path, fate.value, reason) for path, (fate, reason) in rulings.items()]
         with open(os.path.join(os.path.dirname(self._path), PATHS), "wb") as file:
             file.write(msgspec.json.encode(rows))
 

@@ -71,6 +71,9 @@ NEEDED: Names = {
     "torch/distributed/tensor/placement_types": "_StridedShard",
     "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters "
     "_forward_hooks _forward_pre_hooks",
+    "torch/nn/modules/rnn": "_flat_weight_refs _flat_weights",
+    "torch/nn/utils/prune": "_tensor_name",
+    "torch/jit/_script": "_c",
     "torch/optim/optimizer": "_optimizer_step_pre_hooks hooked",
     # waits.py
     "torch:_C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",

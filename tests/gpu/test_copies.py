@@ -16,6 +16,7 @@ from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.places.part_files import PartImage, view_of
 from resilient.state.protect import Protected
 from resilient.state.snapshot import ToHost
+from tests.components.state.test_attributes import Rank
 from tests.components.state.writing import part_of
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_emulated, only_hardware
@@ -33,6 +34,15 @@ def kind(device: str) -> Iterator[str]:
     yield device
     if device == "cuda":
         torch.accelerator.empty_cache()
+
+
+def test_a_write_through_data_to_an_attribute_is_copied_or_named(kind):
+    """A step does not wait for a GPU, so only the next comparison finds this write there."""
+    old, new = (Rank("module", mask=torch.zeros(1000, device=kind)) for _ in range(2))
+    old.holder.mask.data[7] = 1
+    old.state.commit(3)
+    new.take_over(old, step=4)
+    assert new.holder.mask.sum() == 1 and old.named == ["mask"] * (kind == "cuda")
 
 
 class Stored:

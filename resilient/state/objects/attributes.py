@@ -59,7 +59,7 @@ from resilient.state.objects.walk import (
     UNPROTECTED,
     Classifier,
     Fate,
-    Verdict,
+    Ruling,
     attributes_of,
     belongs_to,
     has_slots,
@@ -125,7 +125,7 @@ class Surroundings:
 
 
 @dataclass(eq=False)
-class _Watched:
+class _Mutable:
     """An object that attributes have had since `job.protect`, and that can change in place.
 
     Attributes:
@@ -159,8 +159,8 @@ class Attributes(Fields):
         self._changed: set[_Key] = set()
         self._left_out: dict[_Key, str] = {}  # with the reason
         self._news: dict[str, str] = {}  # see `take_news`
-        self._watched: list[_Watched] = []
-        self._mutated: list[_Watched] = []  # those that have changed, and have several holders
+        self._watched: list[_Mutable] = []
+        self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
         self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
         self._has_committed = False
         self._num_bytes = 0  # of the values that the current read has accepted
@@ -234,7 +234,7 @@ class Attributes(Fields):
         for keys in holders.values():
             mark = Mark(values[keys[0]], self._classifier, self._path_of(keys[0]))
             if mark.cost or mark.blind_spots:
-                self._watched.append(_Watched(values[keys[0]], keys, mark))
+                self._watched.append(_Mutable(values[keys[0]], keys, mark))
         cost = 0
         for watched in sorted(self._watched, key=attrgetter("mark.cost")):
             cost += watched.mark.cost
@@ -248,7 +248,7 @@ class Attributes(Fields):
         self._joint = Mark.of_all(watched.mark for watched in exact)
         self._apart = [w for w in self._watched if w.glance is not None or w.mark.has_arrays]
 
-    def _glance_at(self, watched: _Watched) -> Any:
+    def _glance_at(self, watched: _Mutable) -> Any:
         return glance_at(watched.value, lambda part: self._classifier.classify(part) == COPIED)
 
     def _path_of(self, key: _Key) -> str:
@@ -288,16 +288,16 @@ class Attributes(Fields):
         for watched in self._mutated:
             self._changed.update(self._holders_of(watched)[:1])
 
-    def _has_changed(self, watched: _Watched) -> bool:
+    def _has_changed(self, watched: _Mutable) -> bool:
         if watched.glance is None:
             return watched.mark.has_changed(may_wait=False)
         return bool(watched.glance != self._glance_at(watched))
 
-    def _holders_of(self, watched: _Watched) -> list[_Key]:
+    def _holders_of(self, watched: _Mutable) -> list[_Key]:
         """Return the attributes that still have an object. One of them is enough to restore it."""
         return [key for key in watched.holders if self._value_of(key) is watched.value]
 
-    def _take_mutated(self, found: list[_Watched]) -> None:
+    def _take_mutated(self, found: list[_Mutable]) -> None:
         for watched in found:
             self._changed.update(self._holders_of(watched)[:1])
             self._watched.remove(watched)
@@ -365,9 +365,9 @@ class Attributes(Fields):
         This also holds for a function or a protected object that is filled in before the first
         commit, as by `self.model = model` at the beginning of the training.
         """
-        verdict = self._classifier.classify(value)
-        if (verdict.fate is not Fate.REFERENCE and verdict != IS_CODE) or isinstance(value, Tensor):
-            return verdict.fate is Fate.PROCESS
+        ruling = self._classifier.classify(value)
+        if (ruling.fate is not Fate.REFERENCE and ruling != IS_CODE) or isinstance(value, Tensor):
+            return ruling.fate is Fate.PROCESS
         if not self._has_committed and self._first.get(key) is None:
             self._of_set_up[key] = value
         return key in self._of_set_up and is_same(self._of_set_up[key], value)
@@ -386,8 +386,8 @@ class Attributes(Fields):
                 return reason
             pack(plain, "", put)
         except ConfigError:
-            verdict = self._classifier.classify(value)
-            return verdict.reason if verdict.fate is Fate.LEFT_OUT else _UNCOPYABLE
+            ruling = self._classifier.classify(value)
+            return ruling.reason if ruling.fate is Fate.LEFT_OUT else _UNCOPYABLE
         return _UNCOPYABLE if any(map(self._is_uncopyable, tensors)) else ""
 
     def _obstacle_of_size(self, plain: Any) -> str:
@@ -488,24 +488,24 @@ class Attributes(Fields):
             for path, reason in watched.mark.blind_spots.items()
         }
 
-    def fates(self) -> Iterator[tuple[str, Verdict]]:
-        """Yield the verdict of each attribute, and of each part that is not copied with it."""
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
+        """Yield the ruling of each attribute, and of each part that is not copied with it."""
         restored = self._restored_values()
         watched = {key: watched for watched in self._watched for key in watched.holders}
         for key, value in self._find_all().items():
             path = self._path_of(key)
             if key in self._left_out:
-                yield path, Verdict(Fate.LEFT_OUT, self._left_out[key])
+                yield path, Ruling(Fate.LEFT_OUT, self._left_out[key])
             elif key in restored:
-                yield path, Verdict(Fate.COPIED, "it has changed")
+                yield path, Ruling(Fate.COPIED, "it has changed")
             elif key in watched and watched[key].glance is not None:
-                yield path, Verdict(Fate.LEFT_OUT, watched[key].mark.blind_spots.get(path, _LARGE))
+                yield path, Ruling(Fate.LEFT_OUT, watched[key].mark.blind_spots.get(path, _LARGE))
             else:
-                for place, _, verdict in walk(path, value, self._classifier.classify):
-                    if verdict != COPIED:
-                        yield place, verdict
+                for place, _, ruling in walk(path, value, self._classifier.classify):
+                    if ruling != COPIED:
+                        yield place, ruling
                     elif place == path:
-                        yield path, Verdict(Fate.COPIED, "each step looks for a change")
+                        yield path, Ruling(Fate.COPIED, "each step looks for a change")
 
 
 class PlainObject(Attributes):
@@ -536,7 +536,7 @@ class PlainObject(Attributes):
             is_helper = value is self._first.get(key) and type(value) not in ATOMS
             reason = self._obstacle(key, value) if is_helper else ""
             parts = walk("", value, self._classifier.classify) if reason else ()
-            if reason and all(verdict != UNPROTECTED for _, _, verdict in parts):
+            if reason and all(ruling != UNPROTECTED for _, _, ruling in parts):
                 self._leave_out(key, reason)
             else:
                 values[key] = value

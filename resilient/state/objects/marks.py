@@ -75,10 +75,10 @@ class Mark:
         self._others: list[Any] = []  # objects that have no such view
         self._on_host: list[Any] = []  # arrays, tensors and generators
         self._on_device: list[Tensor] = []
-        for place, part, verdict in walk(path, value, classifier.classify):
-            if verdict == UNREADABLE:
-                self.blind_spots[place] = verdict.reason
-            elif verdict in (COPIED, UNPROTECTED) and not is_constant(part):
+        for place, part, ruling in walk(path, value, classifier.classify):
+            if ruling == UNREADABLE:
+                self.blind_spots[place] = ruling.reason
+            elif ruling in (COPIED, UNPROTECTED) and not is_constant(part):
                 self._add(part)
             if self.cost > MAX_COST:
                 self.blind_spots = {path: TOO_LARGE}

@@ -25,7 +25,7 @@ from resilient.state.objects.walk import (
     COPIED,
     FRAMEWORKS,
     PROTECTED,
-    Verdict,
+    Ruling,
     attributes_of,
     belongs_to,
     is_of_runtime,
@@ -121,7 +121,7 @@ def _ids_of_state(value: Any) -> list[int]:
 def _inside(name: str, value: Any, seen: set[int]) -> Iterator[tuple[str, Any]]:
     """Yield the objects of `_LIFTED` in an object, at any depth, each with its shortest path."""
 
-    def classify(part: Any) -> Verdict:
+    def classify(part: Any) -> Ruling:
         kind = type(part)
         if (part is not value and id(part) in seen) or _is_lifted(part) or is_of_runtime(kind):
             return PROTECTED

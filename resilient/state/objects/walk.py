@@ -135,23 +135,23 @@ class Fate(Enum):
     LEFT_OUT = "left out"
 
 
-class Verdict(NamedTuple):
+class Ruling(NamedTuple):
     """The fate of a part, and the reason in words that can follow "because"."""
 
     fate: Fate
     reason: str = ""
 
 
-COPIED = Verdict(Fate.COPIED)
-UNPROTECTED = Verdict(Fate.LEFT_OUT, "it is a module or an optimizer that is not protected")
-UNREADABLE = Verdict(Fate.LEFT_OUT, "its content cannot be read")
-IS_CODE = Verdict(Fate.LEFT_OUT, "it is code")
-IS_LOADER = Verdict(Fate.LEFT_OUT, "it is a loader that is not protected")
-PROTECTED = Verdict(Fate.REFERENCE, "it is protected under another name")
-_ALIAS = Verdict(Fate.ALIAS, "it shares the memory of a protected tensor")
-_OF_PROCESS = Verdict(Fate.PROCESS, "it serves only this process")
-_OF_FRAMEWORK = Verdict(Fate.PROCESS, "it belongs to a framework")
-_HANDLE = Verdict(Fate.PROCESS, "it is a handle of Python or of torch, such as a file or a lock")
+COPIED = Ruling(Fate.COPIED)
+UNPROTECTED = Ruling(Fate.LEFT_OUT, "it is a module or an optimizer that is not protected")
+UNREADABLE = Ruling(Fate.LEFT_OUT, "its content cannot be read")
+IS_CODE = Ruling(Fate.LEFT_OUT, "it is code")
+IS_LOADER = Ruling(Fate.LEFT_OUT, "it is a loader that is not protected")
+PROTECTED = Ruling(Fate.REFERENCE, "it is protected under another name")
+_ALIAS = Ruling(Fate.ALIAS, "it shares the memory of a protected tensor")
+_OF_PROCESS = Ruling(Fate.PROCESS, "it serves only this process")
+_OF_FRAMEWORK = Ruling(Fate.PROCESS, "it belongs to a framework")
+_HANDLE = Ruling(Fate.PROCESS, "it is a handle of Python or of torch, such as a file or a lock")
 
 
 class Classifier:
@@ -177,7 +177,7 @@ class Classifier:
         new._frameworks = (*self._frameworks, *frameworks)
         return new
 
-    def classify(self, value: Any) -> Verdict:
+    def classify(self, value: Any) -> Ruling:
         """Return the fate of an object. The parts inside it have their own fates."""
         kind = type(value)
         if is_constant(value):
@@ -194,7 +194,7 @@ class Classifier:
             return _OF_PROCESS
         return self._classify_object(kind)
 
-    def _classify_object(self, kind: type) -> Verdict:
+    def _classify_object(self, kind: type) -> Ruling:
         if issubclass(kind, (nn.Module, Optimizer)):
             return UNPROTECTED
         if issubclass(kind, (*CODE, DataLoader)):
@@ -210,8 +210,8 @@ class Classifier:
 
     def is_foreign(self, value: Any) -> bool:
         """Return whether a copy of an object only refers to this part of it."""
-        verdict = self.classify(value)
-        return verdict.fate in (Fate.REFERENCE, Fate.ALIAS) or is_of_process(value)
+        ruling = self.classify(value)
+        return ruling.fate in (Fate.REFERENCE, Fate.ALIAS) or is_of_process(value)
 
 
 def is_of_process(value: Any) -> bool:
@@ -264,9 +264,9 @@ def _is_or_wraps(value: Any, ids: set[int]) -> bool:
 
 
 def walk(
-    path: str, value: Any, classify: Callable[[Any], Verdict]
-) -> Iterator[tuple[str, Any, Verdict]]:
-    """Yield an object and each part inside it once, with its shortest path and its verdict.
+    path: str, value: Any, classify: Callable[[Any], Ruling]
+) -> Iterator[tuple[str, Any, Ruling]]:
+    """Yield an object and each part inside it once, with its shortest path and its ruling.
 
     Parts with a type of `ATOMS` are not yielded, because their container stands for them. The walk
     enters the parts that are copied, and the modules and optimizers that nobody protects. It enters
@@ -275,8 +275,8 @@ def walk(
     todo, seen = deque([(path, value)]), {id(value)}
     while todo:
         path, value = todo.popleft()
-        yield path, value, (verdict := classify(value))
-        if verdict in (COPIED, UNPROTECTED):
+        yield path, value, (ruling := classify(value))
+        if ruling in (COPIED, UNPROTECTED):
             for key, part in _parts_in(value):
                 if type(part) not in ATOMS and id(part) not in seen:
                     seen.add(id(part))

@@ -58,7 +58,7 @@ from resilient.state.objects.attributes import (
 )
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields, StateDict
 from resilient.state.objects.values import Converter, dump, load
-from resilient.state.objects.walk import Classifier, Fate, Verdict
+from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small.rng import Generators, RandomState, seed_all
@@ -484,16 +484,16 @@ class RankState:
         self._named_left_out.update(new)
         return {text: _listed(k for k in new if new[k] == text) for text in new.values()}
 
-    def fates(self) -> Iterator[tuple[str, Verdict]]:
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield what a fault does to each path of the objects of this class."""
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 yield from fields.fates()
             elif not isinstance(fields, ModuleBuffers):
                 reason = "its state_dict() decides" if isinstance(fields, StateDict) else ""
-                yield name, Verdict(Fate.COPIED, reason or "it is state as a whole")
+                yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
-                yield f"{name}.{key}", Verdict(Fate.COPIED, "it is state as a whole")
+                yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""

@@ -275,7 +275,7 @@ def test_the_table_of_paths():
     owner = types.SimpleNamespace(count=0, act=print, model=model, weights=[model.weight.detach()])
     owner.thread, owner.data = threading.Thread(), numpy.zeros(1 << 22)
     state = attached({"model": model, "x": owner}, others=model.parameters())
-    assert {path: verdict.fate.value for path, verdict in state.fates() if path[0] == "x"} == {
+    assert {path: ruling.fate.value for path, ruling in state.fates() if path[0] == "x"} == {
         "x.count": "copied",
         "x.act": "left out",
         "x.model": "by reference",

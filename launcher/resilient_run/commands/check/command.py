@@ -167,6 +167,7 @@ class Checkup:
 
     def list_paths(self) -> int:
         """Run the script once, print the fate of each path on rank 0, and return the exit code."""
+        print(f"{self._options.script} on rank 0 of {self._num_ranks}\n", flush=True)
         try:
             run = self._launch(msgspec.structs.replace(self._trial, lists_paths=True))
         except RunFailed as error:
