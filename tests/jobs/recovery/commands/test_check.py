@@ -104,11 +104,9 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
 @pytest.mark.slow
 def test_the_table_of_paths(check):
     code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
-    lines = filter(None, text.splitlines())
-    rows = {line.split()[0]: " ".join(line.split()[1:]) for line in lines}
-    assert code == 0 and rows["model.*.seen"] == "copied it has changed", text
-    assert rows["model.*.large"].startswith("left out the changed attributes of a module"), text
-    assert rows["model.parameters()"].startswith("by reference"), text
+    assert code == 0 and "model.*.seen copied it has changed" in text, text
+    assert "model.*.large left out the changed attributes of a module may have" in text, text
+    assert "model.parameters() by reference" in text and "saver copied its state_dict()" in text
 
 
 @pytest.mark.slow
