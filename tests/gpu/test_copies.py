@@ -16,7 +16,7 @@ from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.places.part_files import PartImage, view_of
 from resilient.state.protect import Protected
 from resilient.state.snapshot import ToHost
-from tests.components.state.test_attributes import Rank
+from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import Figure, only_emulated, only_hardware
