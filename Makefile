@@ -21,7 +21,7 @@ PARALLEL := -n 4 --dist worksteal
 GPU_PYTEST = $(GPU_VENV)/bin/python -m pytest $(RECORD) --device cuda \
   $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/$(GPU_REPORT).txt $(GPU_TESTS)
 GPU_REPORT := gpu-report
-GPU_TESTS  := tests/gpu tests/jobs/recovery tests/jobs/equivalence
+GPU_TESTS  := tests/gpu tests/generated tests/jobs/recovery tests/jobs/equivalence
 # `make test-nightly` clears this condition of the markers.
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
@@ -74,6 +74,10 @@ test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
 	@test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
 	$(PYTEST) $(PARALLEL) -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
+
+COUNT ?= 10000
+test-generated: $(VENV)/.dev ## compare COUNT generated scripts with plain torch, and count the outcomes
+	$(BIN)/python -m tests.generated --count $(COUNT) --by holder
 
 test-frameworks: $(VENV)-frameworks/.frameworks ## test Hugging Face Trainer, Accelerate and Lightning
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs

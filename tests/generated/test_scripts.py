@@ -1,0 +1,135 @@
+"""Each generated script has the bits of plain torch, or is refused, or gets a line."""
+
+from __future__ import annotations
+
+import json
+import math
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.generated import grammar
+from tests.generated.campaign import FIRST_SEED, Report, describe, summary
+from tests.generated.grammar import Script, draw
+from tests.generated.verdicts import (
+    EQUAL,
+    FAILED,
+    NAMED,
+    NOT_EXACT,
+    REFUSED,
+    RIGHT,
+    SILENT,
+    judge,
+    open_defect_of,
+)
+from tests.support.forms import gpu_sample, nightly
+from tests.support.waiting import wait_until
+from tests.support.warm import ROOT, WarmServer
+
+SIMPLE = Script(
+    seed=0, layout="one rank", loop="commit", holder="parameter", kind="float32", size=70_000,
+    means=".data", change="all", is_undone=False, place="before forward", first_step=5, period=0,
+    writer=-1, is_on_host=False, fault="kill", fault_step=6, moment="after write", victim=0,
+    others_go_on=False, checkpoint_every=1, is_copy_late=True,
+)  # fmt: skip
+EVALUATION = SIMPLE._replace(is_undone=True, fault_step=5)
+HARD_SCRIPTS = [
+    EVALUATION._replace(layout="DDP"),
+    EVALUATION._replace(fault="new start", fault_step=6, checkpoint_every=5),
+    EVALUATION._replace(layout="FSDP2", means="kept NumPy", fault="kill all"),
+    SIMPLE._replace(fault="exception", fault_step=5, means="kept address", change="signs"),
+    SIMPLE._replace(holder="buffer", change="last", place="after optimizer"),
+    SIMPLE._replace(layout="FSDP2", means="kept DLPack", fault="none"),
+    SIMPLE._replace(holder="private module attribute", kind="numpy float32", means="rebinding"),
+    SIMPLE._replace(holder="object attribute", change="middle", fault="kill all"),
+]
+"""Kinds that have gone wrong before, and that a small sample would miss."""
+
+NUM_BY_NIGHT, NUM_IN_CASE = 10_000, 500
+
+
+def check(warm: WarmServer, directory: Path, scripts: list[Script], device: str) -> list[Report]:
+    """Run the scripts, and fail with a description of those that go wrong."""
+    path, log = directory / "scripts.json", directory / "log"
+    path.write_text(json.dumps(scripts))
+    with log.open("w") as output:
+        run = "tests.generated.campaign:answer_in_file"
+        pid = warm.fork(run, [str(path), device], [output.fileno()] * 2, cwd=ROOT)
+    has_ended = lambda: warm.status_of(pid) is not None  # noqa: E731
+    wait_until(has_ended, "all scripts have run", timeout_s=math.inf, wakes=warm)
+    assert warm.status_of(pid) == 0, log.read_text()
+    reports = [Report(Script(*script), *rest) for script, *rest in json.loads(path.read_text())]
+    assert [report.script for report in reports] == scripts != []
+    print(summary(reports))
+    wrong = [report for report in reports if report.outcome not in RIGHT]
+    if new := [report for report in wrong if not open_defect_of(report.script)]:
+        seeds = [report.script.seed for report in new]
+        texts = [describe(report, device) for report in new[:3]]
+        pytest.fail("\n\n".join([f"these seeds go wrong: {seeds}", *texts]), pytrace=False)
+    return reports
+
+
+def expect_open_defects(reports: list[Report]) -> None:
+    wrong = [report.script for report in reports if report.outcome not in RIGHT]
+    if wrong:
+        pytest.xfail("; ".join(f"seed {one.seed}: {open_defect_of(one)}" for one in wrong))
+
+
+def drawn(first: int, count: int, device: str) -> list[Script]:
+    return [draw(FIRST_SEED + first + number, device) for number in range(count)]
+
+
+@pytest.mark.any_device
+def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device: str) -> None:
+    hard = [script for script in HARD_SCRIPTS if device == "cpu" or "NumPy" not in script.means]
+    reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
+    assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
+    expect_open_defects(reports)
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize(
+    ("first", "count"),
+    [
+        gpu_sample(4, 40),
+        *(nightly(1000 + first, NUM_IN_CASE) for first in range(0, NUM_BY_NIGHT, NUM_IN_CASE)),
+    ],
+)
+def test_many_scripts(
+    warm: WarmServer, tmp_path: Path, device: str, first: int, count: int
+) -> None:
+    count = count if device == "cpu" else min(count // 2, 50)  # the emulator is slow
+    reports = check(warm, tmp_path, drawn(first, count, device), device)
+    # Scripts that always began again, or never met a checkpoint, would show nothing.
+    assert {"live", "memory"} <= {report.source for report in reports}
+    if count == NUM_IN_CASE:
+        assert {"arena", "disk"} <= {report.source for report in reports}
+    expect_open_defects(reports)
+
+
+def test_each_row_of_the_grammar_is_drawn() -> None:
+    scripts = [draw(seed) for seed in range(2000)]
+    for name in ("layout", "kind", "holder", "means", "change", "place", "fault", "moment"):
+        table = getattr(grammar, name.upper().removesuffix("S") + "S")
+        assert {getattr(script, name) for script in scripts} == set(table)
+
+
+def test_a_refusal_or_a_line_counts_only_with_an_excuse() -> None:
+    exact = SIMPLE._replace(holder="State", kind="int", size=1, means="rebinding")
+    excused = exact._replace(kind="Fraction")
+    line, other_line = "resilient: keeper.tally is left out", "resilient: something else"
+
+    def outcome(script: Script, output: str = "", error: str = "", **changes: Any) -> str:
+        info = SimpleNamespace(type_name=error, text=error) if error else None
+        seen = {"expected": [1], "found": [2], "error": info, "is_error_late": False} | changes
+        return judge(script, SimpleNamespace(**seen), output).outcome
+
+    assert outcome(exact, found=[1]) == EQUAL
+    assert outcome(exact) == outcome(excused, other_line) == SILENT
+    assert (outcome(exact, line), outcome(excused, line)) == (NOT_EXACT, NAMED)
+    assert outcome(exact, error="ConfigError") == NOT_EXACT
+    assert outcome(excused, error="ConfigError") == REFUSED
+    assert outcome(excused, error="ConfigError", is_error_late=True) == FAILED
+    assert outcome(excused, error="KeyError") == FAILED

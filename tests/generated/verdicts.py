@@ -1,0 +1,108 @@
+"""Judges what has become of a script.
+
+A script is *equal* if each rank returns the bits of plain torch. It is *refused* if the job ends
+with a `ConfigError` before it needs a recovery, and *named* if a line of the job names the value.
+A job that refused everything would be right, but useless. So these two outcomes count only for
+the kinds in `EXCUSES`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from tests.generated.grammar import MEANS, NAME, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
+
+if TYPE_CHECKING:
+    from tests.generated.agent import Observation
+
+EQUAL, REFUSED, NAMED = RIGHT = "equal", "refused", "named"
+SILENT, NOT_EXACT, FAILED = "silently different", "not exact", "failed"
+
+_IN_MODULE = ("module attribute", "private module attribute", "module cache", "object in a module")
+
+
+def _may_interrupt_write(script: Script) -> bool:
+    return script.moment.endswith("write") or script.others_go_on
+
+
+def _is_in_section(script: Script) -> bool:
+    """Return whether the fault may interrupt the section in which the script writes."""
+    return script.place == "section" and _may_interrupt_write(script)
+
+
+EXCUSES: dict[str, Callable[[Script], bool]] = {
+    "a checkpoint has no format for this type": lambda s: s.kind in ("Fraction", "bytearray"),
+    "an interrupted section does not run again": _is_in_section,
+    "a module copies only small attributes": lambda s: s.holder in _IN_MODULE and s.is_large,
+    "a mesh needs large values in a module": lambda s: (
+        s.layout == "FSDP2" and s.is_large and s.holder not in TENSOR_STATE
+    ),
+    "a mesh needs the tensors of a scheduler in a module": lambda s: (
+        s.layout == "FSDP2" and s.holder == "scheduler attribute" and s.family != "atom"
+    ),
+    "the state_dict() of a Protectable has no large tensors": lambda s: (
+        s.holder == "Protectable state" and (s.family != "atom" or s.writer >= 0)
+    ),
+    "the ranks must agree on a value that is not sharded": lambda s: (
+        s.writer >= 0 and s.layout == "FSDP2" and s.holder == "Protectable tensor"
+    ),
+    "a parameter is changed before the first batch": lambda s: (
+        s.place == "before batches"
+        and s.first_step < NUM_STEPS_IN_EPOCH
+        and s.holder in TENSOR_STATE
+    ),
+}
+"""The scripts that need not be exact, by the reason."""
+
+_IN_OPTIMIZER = ("momentum", "optimizer state", "parameter group")
+OPEN_DEFECTS: dict[str, Callable[[Script], bool]] = {
+    "a restore replaces a value in an optimizer, so a view from the set-up is stale": lambda s: (
+        s.holder in _IN_OPTIMIZER and MEANS[s.means].is_kept
+    ),
+    "one replica alone writes to the tensor state, and a fault gives all the same": lambda s: (
+        s.layout.startswith("DDP")
+        and s.writer >= 0
+        and s.holder in (*_IN_OPTIMIZER, "parameter", "frozen parameter", "Protectable tensor")
+    ),
+    "a single rank gets no line about an interrupted section": lambda s: (
+        s.world_size == 1 and _is_in_section(s)
+    ),
+    "a loop with job.commit() does not repeat an interrupted task": lambda s: (
+        s.place == "job.every" and s.loop == "commit" and _may_interrupt_write(s)
+    ),
+}
+"""Defects of the runtime that only a fault shows. Their scripts still run, and count as wrong. A
+test that meets nothing else is an expected failure. Remove a row with its defect."""
+
+
+def open_defect_of(script: Script) -> str:
+    """Return the known defect that may explain why this script goes wrong, or ""."""
+    found = (defect for defect, applies in OPEN_DEFECTS.items() if applies(script))
+    return "" if script.fault == "none" else next(found, "")
+
+
+class Verdict(NamedTuple):
+    outcome: str
+    evidence: str = ""
+
+
+def judge(script: Script, seen: Observation, output: str) -> Verdict:
+    """Return the verdict on a script. `output` is what its ranks have printed."""
+    lines = [line for line in output.splitlines() if line.startswith("resilient: ")]
+    # The line about an interrupted section names the code that writes, and not its values.
+    names = (NAME, "interrupted the code") if _is_in_section(script) else (NAME,)
+    if seen.error is not None:
+        last_line = seen.error.text.strip().rpartition("\n")[2]
+        if not seen.error.type_name.endswith("ConfigError") or seen.is_error_late:
+            return Verdict(FAILED, f"{last_line}\n{seen.error.text}")
+        verdict = Verdict(REFUSED, last_line)
+    elif seen.found == seen.expected:
+        return Verdict(EQUAL)
+    elif naming := [line for line in lines if any(name in line for name in names)]:
+        verdict = Verdict(NAMED, naming[0])
+    else:
+        return Verdict(SILENT, f"\nplain torch: {seen.expected}\nresilient:   {seen.found}")
+    if any(applies(script) for applies in EXCUSES.values()):
+        return verdict
+    return Verdict(NOT_EXACT, f"{verdict.outcome}: {verdict.evidence}")
