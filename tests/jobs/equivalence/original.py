@@ -184,12 +184,14 @@ def main(out: str, *cases: str) -> None:
         return
     # From now on, each import of it fails. Otherwise torchrun would load our rendezvous backend.
     assert sys.modules.setdefault("resilient", None) is None
+    gc.disable()  # imports create no garbage
     from torch.distributed.run import main as torchrun
 
     needs = [module for group in rows.values() for row, _ in group for module in row.needs]
     for module in ("torch._dynamo", *needs):  # each optimizer imports the first one
         importlib.import_module(module)
     gc.freeze()  # or the garbage collector of each fork would copy the whole heap
+    gc.enable()
     for num_ranks in rows:
         options = [f"--nproc-per-node={num_ranks}", "--run-path", "--start-method=fork"]
         torchrun(["--standalone", *options, __file__, out, *cases])
