@@ -107,7 +107,7 @@ def test_long_checks_run_only_on_nodes_without_ranks(launch: Launcher) -> None:
 
     def start(name: str) -> Run:
         (check := launch.script(LONG_CHECK, name)).chmod(0o755)
-        return nodes.start(FAKE, f"--long-check={check}", "--health-interval=0.1")
+        return nodes.start(FAKE, f"--long-check={check}", "--health-interval=0.01")
 
     def runs_of(name: str) -> list[str]:
         path = launch.base / f"{name}.runs"
