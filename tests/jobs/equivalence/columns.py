@@ -83,9 +83,10 @@ class Cell(NamedTuple):
 
         One triple counts, too, so that each layout of each row gets a recovery with the same bits.
         """
-        pairs: set[Pair] = set(itertools.combinations((self.row.name, *self[1:]), 2))
+        name = f"row {self.row.name}"  # a row may have the name of a layout
+        pairs: set[Pair] = set(itertools.combinations((name, *self[1:]), 2))
         if self.fault in ("kill", "error"):
-            pairs.add((self.row.name, self.layout, "same bits"))
+            pairs.add((name, self.layout, "same bits"))
         return pairs
 
 
@@ -104,7 +105,7 @@ def sample_of(rows: Iterable[Row]) -> list[Cell]:
     for row in rows:
         cells = cells_of(row)
         given = [cell for cell in cells if cell.is_quick or cell == cell.reference]
-        own_pairs = {pair for cell in cells for pair in cell.pairs if row.name == pair[0]}
+        own_pairs = {pair for cell in cells for pair in cell.pairs if pair[0].startswith("row ")}
         sample += _extended(given, cells, own_pairs)
         everything += cells
     all_pairs = {pair for cell in everything for pair in cell.pairs}
