@@ -39,6 +39,7 @@ from resilient.patches import patch
 from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, Trial
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
+from resilient.state.objects.optimizer_values import plain_parts
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import Shard, derived_ids, shards_in
@@ -289,7 +290,9 @@ def _parts(
     if isinstance(value, (numpy.ndarray, numpy.generic)) and value.dtype.kind in "biuf":
         if value.size <= 1 << 20:
             yield path, torch.tensor(numpy.array(value, dtype=float))
-    elif value is None or isinstance(value, (Tensor, int, float, str)):
+    elif isinstance(value, Tensor):
+        yield from plain_parts(value, path).items()
+    elif value is None or isinstance(value, (int, float, str)):
         yield path, value
     elif isinstance(value, nn.Module):
         yield from (pair for pair in _tensors_of(path, value) if id(pair[1]) not in named)

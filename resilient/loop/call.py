@@ -53,7 +53,7 @@ from resilient.state.gather import group_of, make_own_group
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
-from resilient.state.objects.optimizers import KeptGradients
+from resilient.state.objects.optimizers import KeptGradients, with_driven
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.places.checkpoint_reader import newest_objects
 from resilient.state.small.rng import Generators, seed_rank
@@ -394,7 +394,7 @@ class TrainCall:
             return ddp.unwrap(adapters.unwrap(ddp.unwrap(value), num_ranks))
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
-        objects |= _generators_of_loaders(objects)
+        objects = with_driven(objects) | _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call
         for adapter in adapters.active():
             objects |= adapter.own_objects(FrameworkLoop(self, {}))

@@ -75,7 +75,7 @@ from resilient.protocol.anomalies import Anomaly, FirstResult
 from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
-from resilient.torch_private.tensors import update_cell_of
+from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
 
 MAX_UNCOMMITTED = 300
 """Number of optimizer steps that are allowed before the first commit, or after the batches of an
@@ -373,6 +373,13 @@ class Steps:
             self._protected.skipped.rewind_buffers()  # before an average of the model reads them
             return loss
 
+        def with_hooks(below: Any) -> Any:
+            step = functools.partial(update, lambda _, *args, **kwargs: below(*args, **kwargs))
+            return functools.partial(Optimizer.profile_hook_step(step), optimizer)
+
+        if not runs_step_hooks(optimizer):  # a wrapper, whose inner optimizer shows the other steps
+            patch(optimizer, "step", with_hooks, until=self._patches)
+            return
         if (cell := update_cell_of(optimizer)) is None:
             raise ConfigError(
                 f"the job cannot skip a step, because {type(optimizer).__name__}.step was "

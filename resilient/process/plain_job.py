@@ -34,6 +34,7 @@ from resilient.protocol.check_records import TRIAL_SEED, Trial
 from resilient.setup.build import modules_in
 from resilient.state.gather import gather
 from resilient.state.objects.nested import with_nested
+from resilient.state.objects.optimizers import with_driven
 from resilient.state.small.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
 
@@ -135,7 +136,7 @@ class PlainJob:
                 self._follow(value)
             is_prepared = type(value).__name__ == "AcceleratedOptimizer"
             objects[name] = value.optimizer if is_prepared else ddp.unwrap(value)
-        objects = with_nested(objects, ddp.unwrap)
+        objects = with_driven(with_nested(objects, ddp.unwrap))
         recorder = Recorder(self._trial, objects, f"0-{self.rank}", self._count)
         recorder.begin(0, self.world_size, is_exact=False, has_mesh=False)
         for optimizer in recorder.optimizers:

@@ -60,8 +60,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.state.fingerprint import checksum
-from resilient.state.objects.marks import ATOMS, attributes_of
-from resilient.state.objects.walk import CONTAINERS, GENERATORS, is_constant, is_value
+from resilient.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    GENERATORS,
+    attributes_of,
+    is_constant,
+    is_value,
+)
 from resilient.torch_private.tensors import version_of
 
 MAX_OBJECTS = 50_000

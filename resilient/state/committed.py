@@ -4,9 +4,9 @@ The parameters and the optimizer state are kept by reference, and are never copi
 So a process has a step only as long as nobody writes to these tensors. If no process has it after a
 fault, the job returns to the newest memory checkpoint. That repeats steps, but changes no bit.
 
-A script may write to them at any time, and by any means. So each commit begins a `Watch`, and **a
-step leaves its process only after the watch has shown that it has the bits of its commit.** This
-holds for a survivor that offers its state, and for the copy that becomes a checkpoint.
+A script may write to them at any time, and by any means. So each commit begins a `WriteWatch`.
+**A step leaves its process only after the watch has shown that it has the bits of its commit.**
+This holds for a survivor that offers its state, and for the copy that becomes a checkpoint.
 
 `KnownWrites` predicts where the script writes, so that the job can prepare for it. A wrong
 prediction costs time, but never a bit.
@@ -18,7 +18,7 @@ from typing import Any
 
 from resilient.state.objects.protectable import Replicated
 from resilient.state.snapshot import StateSnapshot, Tensors
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import mark_memory, take_marks
 
 NOTHING, PARAMETERS, EVERYTHING = range(3)
@@ -38,9 +38,9 @@ class CommittedState:
         watch: of tensors with the same values. Otherwise the tensor state is read now.
     """
 
-    def __init__(self, snapshot: StateSnapshot, watch: Watch | None = None) -> None:
+    def __init__(self, snapshot: StateSnapshot, watch: WriteWatch | None = None) -> None:
         self.snapshot = snapshot
-        self.watch = watch or Watch(self.tensors())
+        self.watch = watch or WriteWatch(self.tensors())
         self.is_dirty = self.is_sealed = False
         self._marks: dict[str, int] | None = None
 
@@ -68,7 +68,7 @@ class CommittedState:
 
     def accept(self) -> None:
         """Take the current values of the tensors for those of the step."""
-        self.is_dirty, self.watch = False, Watch(self.tensors())
+        self.is_dirty, self.watch = False, WriteWatch(self.tensors())
 
     def extent_of(self, names: set[str]) -> int:
         """Return how much of the tensor state is needed to include these tensors."""

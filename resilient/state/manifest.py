@@ -54,6 +54,8 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         device: the type of the device on which the tensor was used.
         parameter: for optimizer state, the name of its parameter, if it has one.
         is_like_parameter: the tensor is divided like this parameter, on every mesh.
+        is_attribute: an optimizer has the tensor outside of its `state`.
+        is_offloaded: an optimizer has the tensor on the CPU, and its parameter on a device.
         is_frozen: this is a parameter that is not expected to change; see frozen.py.
         dim_order: the order of the dims in memory, for optimizer state that has an unusual one.
             The result of a sum depends on it. A file always has the contiguous order.
@@ -70,6 +72,8 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     is_like_parameter: bool = False
     is_frozen: bool = False
     dim_order: tuple[int, ...] = ()
+    is_attribute: bool = False
+    is_offloaded: bool = False
 
     @property
     def spans(self) -> tuple[tuple[Span, ...], ...]:
@@ -216,12 +220,14 @@ class OptimizerMetadata(Struct, frozen=True):
             Otherwise, other parameters mean that it builds another optimizer now.
         state: that of each parameter, by its name.
         other_state: a dict of the state that belongs to no parameter.
+        attributes: the state outside of `optimizer.state`, by path; see optimizer_attributes.py.
     """
 
     groups: list[ParameterGroup]
     was_regrouped: bool
     state: dict[str, Node]
     other_state: Node
+    attributes: dict[str, Node] = {}
 
     @property
     def parameters(self) -> list[str]:
@@ -233,7 +239,7 @@ class Metadata(Struct, frozen=True):
     """All values of the state that are not tensors. A `Node` refers to a tensor by its name.
 
     Attributes:
-        objects: the state of each object that is neither a module nor a plain optimizer. It is
+        objects: the state of each object that is neither a module nor an optimizer. It is
             None for those that may differ between the ranks, which are in `record` and `fields`.
         record: the `RankRecord` of the rank that has made the snapshot; see rank_state.py.
         fields: the values of this rank that are too large for its record.

@@ -204,6 +204,7 @@ class Protected:
         snapshot = self.live.commit(step, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
+        self.replicas.name_left_out()
         self._sealing.seal()
 
     def state_copies(self) -> tuple[StateCopy, ...]:

@@ -43,7 +43,7 @@ class _WatchedTensor(NamedTuple):
     end: int
 
 
-class Watch:
+class WriteWatch:
     """The checksums of some tensors at one moment. It keeps no tensor alive.
 
     A device reads its tensors in the order of its current stream. The checksums take at most 16 kB
@@ -57,7 +57,7 @@ class Watch:
         like: read the dimensions of each tensor in the same order as this watch has done.
     """
 
-    def __init__(self, tensors: Mapping[str, Tensor], like: Watch | None = None) -> None:
+    def __init__(self, tensors: Mapping[str, Tensor], like: WriteWatch | None = None) -> None:
         self._places: dict[str, _WatchedTensor] = {}
         pieces: dict[torch.device, list[Tensor]] = {}
         ends: dict[torch.device, int] = {}
@@ -91,7 +91,7 @@ class Watch:
         if not tensors:
             return set()
         alike = {name: tensor for name, tensor in tensors.items() if self._has_form(name, tensor)}
-        watch, others = Watch(alike, self), tensors.keys() - alike.keys()
+        watch, others = WriteWatch(alike, self), tensors.keys() - alike.keys()
         if watch._places == self._places and all(
             torch.equal(sums, self.on_devices[device]) for device, sums in watch.on_devices.items()
         ):

@@ -74,7 +74,10 @@ NEEDED: Names = {
     "torch/nn/modules/rnn": "_flat_weight_refs _flat_weights",
     "torch/nn/utils/prune": "_tensor_name",
     "torch/jit/_script": "_c",
-    "torch/optim/optimizer": "_optimizer_step_pre_hooks hooked",
+    "torch/optim/optimizer": "_optimizer_load_state_dict_post_hooks "
+    "_optimizer_load_state_dict_pre_hooks _optimizer_state_dict_post_hooks "
+    "_optimizer_state_dict_pre_hooks _optimizer_step_post_hooks _optimizer_step_pre_hooks "
+    "_warned_capturable_if_run_uncaptured _zero_grad_profile_name hooked",
     # waits.py
     "torch:_C._dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
     "torch:ops._c10d_functional.wait_tensor.default": "_op_dk",

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import attrgetter
@@ -26,6 +27,12 @@ version_of: Callable[[Tensor], int] = attrgetter("_version")
 
 is_traceable_wrapper_subclass = _python_dispatch.is_traceable_wrapper_subclass
 """Return whether the value is a tensor that consists of other tensors, and can list them."""
+
+
+def has_own_dispatch(tensor: Tensor) -> bool:
+    """Return whether the class of a tensor carries out the operations, so that its memory may have
+    nothing to do with its values."""
+    return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
 
 
 def is_dtensor(value: Any) -> bool:
@@ -174,6 +181,34 @@ def derived_attributes(module: nn.Module) -> list[str]:
 def is_saved(module: nn.Module, name: str) -> bool:
     """Return whether `module.state_dict()` contains the parameter or buffer with this name."""
     return name not in module._non_persistent_buffers_set
+
+
+_HOOK_TABLES = (
+    *("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"),
+    *("_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks"),
+    *("_optimizer_load_state_dict_pre_hooks", "_optimizer_load_state_dict_post_hooks"),
+)
+
+OPTIMIZER_BOOKKEEPING = frozenset(
+    {
+        *_HOOK_TABLES,
+        *("_zero_grad_profile_name", "_warned_capturable_if_run_uncaptured", "_opt_called"),
+        *("grad_scale", "found_inf"),
+    }
+)
+"""The attributes that torch, its schedulers and its gradient scalers give to an optimizer."""
+
+
+def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether the method `step` of the class runs the hooks of an optimizer."""
+    return bool(getattr(type(optimizer).step, "hooked", False))
+
+
+def complete_optimizer(optimizer: torch.optim.Optimizer) -> None:
+    """Give an optimizer the tables that it lacks if it has not called the constructor of torch."""
+    for name in (*_HOOK_TABLES, "defaults", "state"):
+        if not hasattr(optimizer, name):
+            setattr(optimizer, name, OrderedDict())
 
 
 def mark_as_stepped(optimizer: torch.optim.Optimizer) -> None:

@@ -37,6 +37,7 @@ class Mutant(NamedTuple):
 
 
 DISK = "tests/components/state/places/test_checkpoint_writer.py::"
+OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
 DATA = "tests/components/data/test_loader.py::"
@@ -71,6 +72,12 @@ MUTANTS = {
         new="return set()",
         killer="tests/components/state/places/test_memory_checkpoint.py::"
         "test_a_torn_copy_is_repeated_or_is_no_checkpoint[False]",
+    ),
+    "a restored attribute of an optimizer is taken for one of the set-up": Mutant(
+        "resilient/state/objects/optimizer_attributes.py",
+        old="if is_same and (anchor, key) not in self._restored:",
+        new="if is_same:",
+        killer=OPTIMIZERS + "test_a_helper_that_outlives_the_call_stays_in_the_state",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
         "resilient/state/keeping/resumption.py",

@@ -20,10 +20,11 @@ import numpy
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.state.encoding import Node, unpack
+from resilient.state.encoding import Node, encode, unpack
 from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
-from resilient.state.moving.reshard import join
+from resilient.state.moving.reshard import first_names, join
 from resilient.state.objects.nested import SEPARATOR
+from resilient.state.objects.optimizer_values import TAG
 from resilient.state.objects.values import content_of, load
 from resilient.state.owners import object_of
 from resilient.state.places.checkpoint_files import (
@@ -194,6 +195,13 @@ class _Checkpoint:
                 f"the state of {name} is divided among the ranks, and cannot be exported: save it "
                 "in the script, as without resilient"
             )
+        if TAG.encode() in encode([saved.state, saved.other_state]):
+            raise ConfigError(
+                f"the state of {name} has objects of its own package, and cannot be exported: save "
+                "it in the script, as without resilient"
+            )
+        if saved.attributes:
+            say(f"the file lacks the attributes {first_names(list(saved.attributes))}")
         indexes = {key: index for index, key in enumerate(saved.parameters)}
         groups = [
             self._unpack(its.hyperparameters, 0) | {"params": [*map(indexes.get, its.parameters)]}

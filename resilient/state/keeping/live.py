@@ -37,7 +37,7 @@ from resilient.state.small.rank_state import (
     with_digest,
 )
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
 
@@ -275,7 +275,9 @@ class LiveState:
             return False
         snapshot, metadata = state.snapshot, state.snapshot.metadata
         large = self.rank_state.large_buffers() | of_rank.tensors
-        value = digest_of(state.watch.digest() + Watch(large).digest() + encode(metadata.fields))
+        value = digest_of(
+            state.watch.digest() + WriteWatch(large).digest() + encode(metadata.fields)
+        )
         record = with_digest(metadata.record, snapshot.step, value)
         snapshot.metadata = structs.replace(metadata, record=record)
         return True

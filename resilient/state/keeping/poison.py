@@ -23,6 +23,7 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState
 from resilient.state.objects.protectable import Replicated
 from resilient.state.parts import Part
+from resilient.state.snapshot import StateSnapshot, Tensors
 
 
 class PoisonCheck(Replicated):
@@ -67,7 +68,7 @@ class PoisonCheck(Replicated):
         if not self.is_on or registry is None or committed is None:
             return None
         now = registry.read_tensors()
-        grades = Scan(now.parameters | now.states).grades()
+        grades = Scan(_trained_in(now)).grades()
         if not committed.step:  # the state of an optimizer has its start in the first step
             self.accepted |= grades.keys() - committed.tensors().keys()
         return _first(step, grades, self.accepted)
@@ -77,7 +78,8 @@ class PoisonCheck(Replicated):
         committed = self._live.committed
         if not self.is_on or committed is None or committed.is_dirty:
             return None
-        poison = _first(committed.step, Scan(committed.tensors()).grades(), self.accepted)
+        grades = Scan(_trained_in(committed.snapshot)).grades()
+        poison = _first(committed.step, grades, self.accepted)
         return poison if poison and committed.look() else None
 
     def of_copy(self, part: Part) -> CopyCheck:
@@ -96,7 +98,7 @@ class CopyCheck(Scan):
 
     def __init__(self, check: PoisonCheck, part: Part) -> None:
         snapshot = part.snapshot()
-        super().__init__(snapshot.parameters | snapshot.states)
+        super().__init__(_trained_in(snapshot))
         self._check, self._step = check, snapshot.step
         self._accepted: Any = part.metadata.objects.get(check.NAME, {})
 
@@ -105,6 +107,13 @@ class CopyCheck(Scan):
         poison = _first(self._step, self.grades(), self._accepted)
         self._check.refused = self._check.refused or poison
         return poison
+
+
+def _trained_in(snapshot: StateSnapshot) -> Tensors:
+    """Return the tensors to scan. An attribute of an optimizer may be uninitialised memory."""
+    entries, states = snapshot.entries, snapshot.states.items()
+    kept = {k: tensor for k, tensor in states if k not in entries or not entries[k].is_attribute}
+    return snapshot.parameters | kept
 
 
 def _first(step: int, grades: Mapping[str, int], accepted: Container[str]) -> Poison | None:

@@ -70,6 +70,7 @@ class Replicas:
         self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
         self._has_named_large = False
+        self._said: set[str] = set()
 
     def release(self) -> None:
         self._unused, self.must_compare = None, False
@@ -142,7 +143,19 @@ class Replicas:
         others = snapshot.others.items()
         shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
-            shard_checks.check_states(registry)
+            self._say(shard_checks.check_states(registry))
+
+    def name_left_out(self) -> None:
+        """Say which attributes of the optimizers are not restored."""
+        if self._live.registry is not None:
+            self._say(self._live.registry.take_lines())
+
+    def _say(self, lines: list[str]) -> None:
+        """Say each line once. The other ranks run the same script."""
+        for line in lines if self._context.rank == 0 else ():
+            if line not in self._said:
+                self._said.add(line)
+                self._context.note(line)
 
     def compare_owners(self) -> None:
         """Make the state of each rank a shard now, if the restore has given an owner large state

@@ -18,7 +18,7 @@ from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.sealing import Sealing
 from resilient.state.small.rank_state import record_of
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 
 
 class _Section(NamedTuple):
@@ -127,7 +127,7 @@ def _differ(before: CommittedState | None, after: CommittedState) -> bool:
     old, new = before.snapshot, after.snapshot
     return (
         before.watch.checksums() != after.watch.checksums()
-        or bool(Watch(old.buffers | old.others).written(new.buffers | new.others))
+        or bool(WriteWatch(old.buffers | old.others).written(new.buffers | new.others))
         or record_of(old.metadata.record).values != record_of(new.metadata.record).values
         or old.metadata.optimizers != new.metadata.optimizers
     )

@@ -33,7 +33,7 @@ from resilient.state.manifest import (
 from resilient.state.moving.reshard import first_names, reshard
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import ProtectedOptimizer
+from resilient.state.objects.optimizers import ProtectedOptimizer, undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
@@ -60,11 +60,13 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
         own: the tensors with the scope OWN.
         cut: the tensors that a mesh axis divides.
         states: `OptimizerMetadata.state` of each optimizer.
+        undivided: the state of the optimizers that belongs to no parameter, by path.
     """
 
     own: dict[str, _OwnTensor]
     cut: dict[str, None]
     states: dict[str, dict[str, Node]]
+    undivided: dict[str, Node]
 
 
 _Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
@@ -104,6 +106,7 @@ def assemble(
     found = gather_grouped([(_report_of(its), shard) for shard, its in parts.items()], int, group)
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
+    _check_undivided(reports)
     if left_out and link.rank == 0:
         note(
             "these buffers were created or resized after job.protect(), and differ between the "
@@ -150,6 +153,7 @@ def _report_of(part: Part) -> bytes:
         {name: _OwnTensor(entries[name], its) for name, its in sorted(checksums_of(own).items())},
         dict.fromkeys(name for name, its in entries.items() if its.axes),
         {name: its.state for name, its in part.metadata.optimizers.items()},
+        undivided_values(part.metadata),
     )
     return encode(report)
 
@@ -177,6 +181,18 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
         else:
             raise _refusal(name, any(own.entry.parameter in its.cut for its, _ in reports))
     return left_out
+
+
+def _check_undivided(reports: _Reports) -> None:
+    """Raise ConfigError unless one part can give all ranks the attributes of the optimizers."""
+    first, *others = (report.undivided for report, _ in reports)
+    for values in others:
+        for path in sorted(first.keys() | values.keys()):
+            if encode(first.get(path)) != encode(values.get(path)):
+                raise ConfigError(
+                    f"{path} differs between the ranks, so it cannot be resharded: continue on "
+                    "the same mesh"
+                )
 
 
 def _refusal(name: str, has_cut_parameter: bool) -> ConfigError:
@@ -243,13 +259,15 @@ def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: La
     made: Tensors = {}
 
     def make(parameter: str, name: str, device: str) -> Tensor:
-        entry = replace(old.entries[name], parameter=parameter, device=device)
+        entry = old.entries[name]
+        entry = replace(entry, parameter=parameter or entry.parameter, device=device)
         name = with_parameter(name, old_names.get(parameter, ""), parameter)
         if name not in made:
             made[name] = optimizer.new_tensor(name, entry)
-            local_of(made[name]).untyped_storage().resize_(0)
+            if parameter:  # an attribute may have views
+                local_of(made[name]).untyped_storage().resize_(0)
         return made[name]
 
     state = {name: saved.state[its] for name, its in old_names.items() if its in saved.state}
     optimizer.load_state_dict(saved)
-    optimizer.write_state(replace(saved, state=state), make)
+    optimizer.write_state(replace(saved, state=state), make, {})

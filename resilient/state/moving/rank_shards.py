@@ -25,17 +25,18 @@ from torch import Tensor
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, dtype_name, encode
-from resilient.state.fingerprint import checksum, checksums_of, digest_of, with_checksums
+from resilient.state.fingerprint import checksum, checksums_of, digest_of
 from resilient.state.gather import gather, gather_words
 from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
 from resilient.state.moving.sharding import Layouts
 from resilient.state.moving.transfer import Link
+from resilient.state.objects.optimizers import undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of, without
 from resilient.state.parts import Part, as_part
 from resilient.state.small.buffers import PREFIX
-from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.state.snapshot import StateSnapshot
 
 _COPY_AFTER_DDP = (
     "To avoid this, copy the model after DistributedDataParallel has made its weights equal, or "
@@ -45,11 +46,12 @@ _COPY_ON_ALL_RANKS = "To avoid this, keep and update this copy of the model on a
 
 
 class _TensorSummary(NamedTuple):
-    """A tensor of one rank. The shape (-1,) stands for an optimizer with its own format."""
+    """A tensor of one rank, or another value of its optimizers, which has no dtype."""
 
     checksum: int
     dtype: str
     shape: tuple[int, ...]
+    is_attribute: bool = False
 
 
 _Survey = dict[str, dict[int, _TensorSummary]]
@@ -68,20 +70,20 @@ class UnusedStates:
 
     def __init__(self, registry: ProtectedObjects) -> None:
         self._candidates = [
-            (entry.keeper.state, param, checksum(param), with_checksums(state))
+            (entry, param, checksum(param), entry.checksums_of(param))
             for entry in registry.optimizers
             for param in entry.params
-            if (state := entry.keeper.state.get(param)) is not None
+            if param in entry.state
         ]
 
     def drop(self) -> None:
         """Drop the optimizer state that has not changed with its parameter."""
         candidates, self._candidates = self._candidates, []
-        for states, param, of_param, of_state in candidates:
+        for entry, param, of_param, of_state in candidates:
             if checksum(param) == of_param:
-                self._candidates.append((states, param, of_param, of_state))
-            elif with_checksums(states.get(param)) == of_state:
-                del states[param]
+                self._candidates.append((entry, param, of_param, of_state))
+            elif entry.checksums_of(param) == of_state:
+                del entry.state[param]
 
 
 def find_difference(
@@ -120,7 +122,7 @@ def find_difference(
                 "For local steps, use its no_sync()"
             )
     partial = (key for key, its in survey.items() if len(its) < group.size())
-    name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey)
+    name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey, group.size())
     sentences = [shard_line(name, registry.of_some)]
     if is_start and _is_copy(name, registry, survey, trained):
         sentences.append(_COPY_AFTER_DDP if name in conflicts else _COPY_ON_ALL_RANKS)
@@ -172,12 +174,9 @@ def spread(
         ConfigError: some state fits only the old number of ranks.
     """
     snapshots = {rank: without(its, registry.of_some).snapshot() for rank, its in parts.items()}
-    summaries = {
-        rank: _summarize(registry, its.parameters | its.states, its.others)
-        for rank, its in snapshots.items()
-    }
+    summaries = {rank: _summarize(snapshot) for rank, snapshot in snapshots.items()}
     survey = _survey(summaries, group)
-    limit, is_fatal = _limit(registry, survey)
+    limit, is_fatal = _limit(registry, survey, num_old)
     message = f"the number of ranks has changed from {num_old} to {len(nodes)}, so {limit}"
     if is_fatal:
         raise ConfigError(f"{message}. Start it with {num_old} ranks")
@@ -200,7 +199,8 @@ def spread(
         ids = {id(param) for its in entry.keeper.param_groups for param in its["params"]}
         kept = compress(entry.names, (id(param) in ids for param in entry.params))
         state = {name: fullest[name] for name in kept if name in fullest}
-        entry.write_state(structs.replace(own.metadata.optimizers[entry.name], state=state), get)
+        metadata = structs.replace(own.metadata.optimizers[entry.name], state=state)
+        entry.write_state(metadata, get, own.states)
     held = {rank: its.states for rank, its in snapshots.items()}
     reshard(old, held, as_part(new), group, nodes=nodes, link=link)
 
@@ -228,23 +228,20 @@ def _gather_rare(
 
 def _summarize_live(registry: ProtectedObjects) -> dict[str, _TensorSummary]:
     """Describe the parameters and the optimizer state as they are now."""
-    tensors = registry.parameters | registry.read_tensors().states
-    others = registry.read_objects()[1] if registry.own_formats else {}
     extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
-    return _summarize(registry, tensors, others) | extra
+    return _summarize(registry.read_tensors()) | extra
 
 
-def _summarize(
-    registry: ProtectedObjects, tensors: Tensors, others: Tensors
-) -> dict[str, _TensorSummary]:
-    """Describe the tensors, and the optimizers with their own format, which are in `others`."""
+def _summarize(snapshot: StateSnapshot) -> dict[str, _TensorSummary]:
+    """Describe the parameters, the optimizer state and the attributes of the optimizers."""
+    tensors, entries = snapshot.parameters | snapshot.states, snapshot.entries
     sums = checksums_of(tensors)
     found = {
-        k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,)) for k, t in tensors.items()
+        k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,), entries[k].is_attribute)
+        for k, t in tensors.items()
     }
-    for name in registry.own_formats:
-        sums = checksums_of({k: t for k, t in others.items() if k.startswith(f"{name}.")})
-        found[name] = _TensorSummary(digest_of(encode(sorted(sums.items()))), "", (-1,))
+    for path, node in undivided_values(snapshot.metadata).items():
+        found.setdefault(path, _TensorSummary(digest_of(encode(node)), "", ()))
     return found
 
 
@@ -264,16 +261,19 @@ def _conflicts(survey: _Survey) -> list[str]:
     return [key for key, by_rank in survey.items() if len(set(by_rank.values())) > 1]
 
 
-def _limit(registry: ProtectedObjects, survey: _Survey) -> tuple[str, bool]:
+def _limit(registry: ProtectedObjects, survey: _Survey, num_ranks: int) -> tuple[str, bool]:
     """Return what is lost on another number of ranks, or "", and whether the job must end then.
 
     State with another shape than the parameters may be a slice, whose size depends on this number.
+    And a tensor in an attribute cannot move to another rank by itself.
     """
     shapes = {(), *(tuple(param.shape) for param in registry.parameters.values())}
     conflicts = _conflicts(survey)
-    for key in conflicts:
-        if any(its.shape not in shapes for its in survey[key].values()):
-            return f"the job cannot continue, because only the optimizer can divide {key}", True
+    slices = [key for key in conflicts if any(t.shape not in shapes for t in survey[key].values())]
+    partial = (key for key, by_rank in survey.items() if len(by_rank) < num_ranks)
+    slices += [key for key in partial if any(t.is_attribute for t in survey[key].values())]
+    if slices:
+        return f"the job cannot continue, because only the optimizer can divide {slices[0]}", True
     if conflicts:
         return f"each rank keeps its own {conflicts[0]}, and that of a missing rank is lost", False
     return "", False

@@ -16,10 +16,10 @@ from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.boxes import show, size_of
-from resilient.state.encoding import decode, encode, pack
+from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, gather_grouped, group_of
-from resilient.state.manifest import Mesh, entry_of
+from resilient.state.manifest import Mesh, Scope, entry_of
 from resilient.state.moving.sharding import Layouts
 from resilient.state.objects.optimizers import is_counter
 from resilient.state.objects.registry import ProtectedObjects
@@ -34,13 +34,11 @@ def check_protectable(registry: ProtectedObjects) -> None:
         raise ConfigError(
             "a module with get_extra_state() cannot be resharded: keep that state in buffers"
         )
-    known = {id(entry.keeper) for entry in registry.optimizers}
-    for optimizer in registry.hooked:
-        if id(optimizer) not in known or isinstance(optimizer, torch.optim.LBFGS):
+    for entry in registry.optimizers:
+        if entry.keeper is not entry.optimizer or isinstance(entry.optimizer, torch.optim.LBFGS):
             raise ConfigError(
-                f"{type(optimizer).__name__} cannot be resharded, because its state does not "
-                "consist of tensors for each parameter: use another optimizer, or leave parallel= "
-                "out"
+                f"{type(entry.optimizer).__name__} cannot be resharded, because it needs whole "
+                "parameters on each rank: use another optimizer, or DistributedDataParallel"
             )
     for key, param in registry.parameters.items():
         name = key.partition(".")[0]
@@ -156,37 +154,34 @@ def _check_stages(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh) -> N
             )
 
 
-def check_states(registry: ProtectedObjects) -> None:
-    """Raise ConfigError if the optimizer state that was read last could not follow its parameters
-    to other ranks."""
-    for entry in registry.optimizers:
-        names = dict(zip(map(id, entry.params), entry.names, strict=True))
-        for owner, state in entry.optimizer.state.items():
-            name = names.get(id(owner)) if isinstance(owner, Tensor) else owner
-            if name is owner or not isinstance(state, dict):
-                raise ConfigError(
-                    f"{entry.name} has state that belongs to no parameter ({name!r}) and cannot be "
-                    "resharded: use another optimizer, or leave parallel= out"
-                )
-            values = {key: its for key, its in state.items() if not isinstance(its, Tensor)}
-            pack(values if name else {}, f"{entry.name}.state.{name}", _refuse_inner)
-        for key, tensor in entry.tensors().items():
-            if not is_dtensor(tensor) or entry.entries[key].is_like_parameter:
-                continue
-            if tensor.ndim:
-                raise ConfigError(
-                    f"{key} is a DTensor with another shape or placement than its parameter, which "
-                    "cannot be resharded: use another optimizer, or DistributedDataParallel"
-                )
-            entry_of(key, tensor, "states")  # this refuses a number that is a partial sum
+def check_states(registry: ProtectedObjects) -> list[str]:
+    """Return a line for each optimizer whose state may not be able to follow another mesh.
 
-
-def _refuse_inner(path: str, tensor: Tensor) -> str:
-    """Raise ConfigError for a tensor that is inside another value of the optimizer state."""
-    raise ConfigError(
-        f"{path} is a tensor inside of other optimizer state, which cannot be resharded: use "
-        "another optimizer, or leave parallel= out"
-    )
+    Raises:
+        ConfigError: the state that was read last could not even be restored on this mesh.
+    """
+    lines = []
+    for optimizer in registry.optimizers:
+        of_shard = []
+        for key, tensor in optimizer.tensors().items():
+            entry = optimizer.entries[key]
+            if is_dtensor(tensor) and not entry.is_like_parameter and not entry.is_attribute:
+                if tensor.ndim:
+                    raise ConfigError(
+                        f"{key} is a DTensor with another shape or placement than its parameter, "
+                        "which cannot be resharded: use another optimizer, or "
+                        "DistributedDataParallel"
+                    )
+                entry_of(key, tensor, "states")  # this refuses a number that is a partial sum
+            elif entry.scope is Scope.OWN and tensor.numel() > 1:
+                of_shard.append(key)
+        if of_shard:
+            lines.append(
+                f"{of_shard[0]} is not divided like a parameter. If such optimizer state differs "
+                "between the shards, the job can continue only on the same mesh. min_world_size "
+                "keeps it from shrinking"
+            )
+    return lines
 
 
 def check_restored(
@@ -222,7 +217,10 @@ def _find_inconsistency(state: StateSnapshot, layouts: Layouts, lost: list[str],
     cells: dict[str, list[int]] = {}
     for name, tensor in (state.parameters | state.states).items():
         # Only ranks with the same part of a parameter must agree, except in the number of steps.
-        layout = layouts.tensors.get(state.entries[name].parameter or name)
+        entry = state.entries[name]
+        if entry.scope is Scope.OWN and (entry.is_attribute or not entry.parameter):
+            continue  # nothing says which ranks have the same values
+        layout = layouts.tensors.get(entry.parameter or name)
         if layout is None or (name in state.states and is_counter(name, tensor.shape)):
             samples[name], cells[name] = sample_of(tensor), []
             continue

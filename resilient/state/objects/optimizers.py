@@ -1,7 +1,12 @@
 """Gives a torch optimizer the interface `Protectable`.
 
+**The content of an optimizer chooses how it is kept, and never its class.** The job reads its
+groups, its `state` and its attributes, and calls neither `state_dict()` nor `load_state_dict()`.
+These methods may copy, convert or gather the tensors. optimizer_values.py takes the values apart,
+and optimizer_attributes.py says which attributes are state.
+
 The state tensors are not copied. All other values rarely change between two commits. So
-`state_dict` only checks whether they are still the same objects, which takes about a microsecond.
+`state_dict` only checks whether they are still the same objects.
 
 When a rank that has survived a fault restores its state, the new optimizer uses the old state
 tensors. They are copied only if they do not fit.
@@ -10,33 +15,61 @@ tensors. They are copied only if they do not fit.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
-from operator import is_, methodcaller
-from typing import Any
+from operator import is_
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from msgspec import structs
-from torch import Tensor
+from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, dtype_of, pack, unpack
-from resilient.state.manifest import Entry, OptimizerMetadata, ParameterGroup, Scope, entry_of
+from resilient.state.encoding import Node, Put, dtype_of, pack, unpack
+from resilient.state.fingerprint import with_checksums
+from resilient.state.manifest import (
+    Entry,
+    Metadata,
+    OptimizerMetadata,
+    ParameterGroup,
+    Scope,
+    entry_of,
+)
+from resilient.state.objects.nested import SEPARATOR
+from resilient.state.objects.optimizer_attributes import OptimizerAttributes, driven_by
+from resilient.state.objects.optimizer_values import (
+    ContainerWatch,
+    GetTensor,
+    KnownNames,
+    TensorPlace,
+    ValueReader,
+    packages_of,
+    placement_of,
+    shared_storages,
+    unpacked,
+)
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView
-from resilient.state.snapshot import StateSnapshot, Tensors
-from resilient.torch_private.tensors import is_dtensor, local_tensor
+from resilient.state.objects.walk import ATOMS
+from resilient.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.torch_private.tensors import complete_optimizer, is_dtensor, local_tensor
 
 OTHER_ORDER = (
     "has its parameters in another order than on another rank or before the fault: pass them to "
     "the optimizer in the order of the model, and not as a set"
 )
 
-_ONLY_DICTS = frozenset({dict})
-_values_of = methodcaller("values")
 _IMMUTABLE = (type(None), bool, int, float, str, bytes)
+
+
+class _FoundTensors(NamedTuple):
+    """Tensors and their entries by key, and the keys by the id of the tensor."""
+
+    tensors: Tensors
+    entries: dict[str, Entry]
+    keys: dict[int, str]
 
 
 class ProtectedOptimizer(Protectable):
@@ -51,18 +84,41 @@ class ProtectedOptimizer(Protectable):
         names: their names. Some optimizers depend on their order, so it must not change.
         first_groups: copies of the parameter groups at `job.protect`.
         entries: of the state tensors.
+        attributes: those of the keeper, after `find_attributes`.
+
+    Args:
+        parameters, names: all protected parameters by name, and their names by id.
+        is_sharded: the job has a mesh.
     """
 
-    def __init__(self, name: str, optimizer: Optimizer) -> None:
-        self.name = name
+    attributes: OptimizerAttributes
+
+    def __init__(
+        self,
+        name: str,
+        optimizer: Optimizer,
+        parameters: Tensors,
+        names: Mapping[int, str],
+        *,
+        is_sharded: bool,
+    ) -> None:
+        self.name, self._is_sharded = name, is_sharded
         self.optimizer, self.keeper = optimizer, keeper_of(optimizer)
         self.names: list[str] = []
         self.first_groups = list(map(_copy_of, optimizer.param_groups))
         self._tensors: Tensors = {}
         self.entries: dict[str, Entry] = {}
         self._indexes: dict[str, int] = {}  # in `params`, by name
-        # All values of the state at the last `state_dict`. None: they must be encoded again.
-        self._values: list[Any] | None = None
+        self._holder = optimizer.inner if isinstance(optimizer, OptimizerView) else self.keeper
+        self._known = KnownNames(parameters, names, packages_of(type(self._holder)))
+        self._has_own_state = self._has_own_groups = True
+        self._no_state: dict[Any, Any] = {}
+        self._in_groups: dict[str, Any] = {}  # the state in the groups, by keys such as "0.step"
+        self._read_from: Any = None  # the `state` that was read last. None: read it again.
+        self._state_watch, self._attribute_watch = ContainerWatch(), ContainerWatch()
+        self._of_state = _FoundTensors({}, {}, {})
+        self._attribute_nodes: dict[str, Node] = {}
+        self._has_views = False
         self._state: dict[str, Node] = {}
         self._other_state: Node = {}
         self._group_values: list[list[Any] | None] = []
@@ -77,7 +133,40 @@ class ProtectedOptimizer(Protectable):
         groups = self.optimizer.param_groups
         self.params: list[Tensor] = [param for group in groups for param in group["params"]]
         self._sizes = self._read_sizes()
-        self._values, self._group_values = None, []
+        self._read_from, self._group_values = None, []
+
+    def find_attributes(
+        self,
+        others: Sequence[ProtectedOptimizer],
+        foreign: Mapping[int, Any],
+        before: ProtectedOptimizer | None,
+    ) -> None:
+        """Note what the set-up has made, after all parameters have their names.
+
+        Args:
+            others: the optimizers after this one. A wrapper may show their state as its own.
+            foreign: see `OptimizerAttributes`.
+            before: this optimizer earlier in the same call of the train function.
+        """
+        state, groups = self.keeper.state, self.optimizer.param_groups
+        is_stable = state is self.keeper.state  # a property may join the states of several
+        self._has_own_state = is_stable and not any(state is other.keeper.state for other in others)
+        self._has_own_groups = not any(groups is other.optimizer.param_groups for other in others)
+        if before is not None:
+            self.attributes, self._in_groups = before.attributes, before._in_groups
+            return
+        self._read_state_in_groups()
+        roots = {self.name: self._holder, f"{self.name}.param_groups": self._in_groups}
+        values = (value for group in groups for value in group.values())
+        rates = {id(value) for value in values if isinstance(value, Tensor) and value.numel() == 1}
+        self.attributes = OptimizerAttributes(
+            roots, self._known, {**dict.fromkeys(rates), **foreign}
+        )
+
+    @property
+    def state(self) -> dict[Any, Any]:
+        """The `state` of the keeper, unless this belongs to another protected optimizer."""
+        return self.keeper.state if self._has_own_state else self._no_state
 
     def set_names(self, names: list[str]) -> None:
         self.names, self._indexes = names, {name: index for index, name in enumerate(names)}
@@ -119,59 +208,129 @@ class ProtectedOptimizer(Protectable):
     def state_dict(self) -> OptimizerMetadata:
         """Return the encoded hyperparameters and state, with names in place of the tensors."""
         groups = self._read_groups()
-        states = self.keeper.state.values()
-        simple = _ONLY_DICTS.issuperset(map(type, states))
-        values = list(chain.from_iterable(map(_values_of, states))) if simple else []
-        old = self._values
-        if not simple or old is None or len(old) != len(values) or not all(map(is_, old, values)):
-            self._read_state()
-            simple = simple and all(isinstance(v, (*_IMMUTABLE, Tensor)) for v in values)
-            self._values = values if simple else None
-        return OptimizerMetadata(groups, self._is_regrouped, self._state, self._other_state)
+        watches = self._state_watch, self._attribute_watch
+        is_new_state, are_new_attributes = (w.is_blind or w.has_changed() for w in watches)
+        is_new_state |= self._read_from is not self.state
+        if is_new_state or are_new_attributes:
+            self._read({}, with_state=is_new_state)
+            has_more = len(self._tensors) > len(self._of_state.tensors)
+            if has_more and (bases := shared_storages(self._tensors.values())):
+                self._read(bases, with_state=True)
+        nodes = self._state, self._other_state, self._attribute_nodes
+        return OptimizerMetadata(groups, self._is_regrouped, *nodes)
 
-    def _read_state(self) -> None:
-        """Encode the state, and describe the tensors that are new."""
-        tensors: Tensors = {}
-        other: dict[Any, Any] = {}
-        keys, entries, by_parameter = {}, {}, {}
+    def _read(self, bases: Mapping[UntypedStorage, Tensor], *, with_state: bool) -> None:
+        """Encode the attributes and the state, and describe the tensors that are new.
 
-        def put(parameter: str, key: str, tensor: Tensor) -> str:
-            if id(tensor) not in keys:
-                while key in tensors:
-                    key += "'"  # {"a": {"b": x}, "a.b": y}
-                keys[id(tensor)], tensors[key] = key, tensor
-                is_new = not _is_alike(self._tensors.get(key), tensor)
-                entries[key] = (
-                    self._describe(key, tensor, parameter) if is_new else self.entries[key]
-                )
-            return keys[id(tensor)]
+        Args:
+            bases: see `ValueReader`.
+        """
+        if with_state or self._has_views:
+            self._read_state(bases)
+        found = _FoundTensors(*map(dict, self._of_state))  # type: ignore[arg-type]
+        self._attribute_nodes, self._attribute_watch = self.attributes.read(
+            self._known, bases, lambda places: self._put(found, places, is_attribute=True)
+        )
+        self._tensors, self.entries, self._has_views = found.tensors, found.entries, bool(bases)
 
+    def _read_state(self, bases: Mapping[UntypedStorage, Tensor]) -> None:
+        found, reader = _FoundTensors({}, {}, {}), ValueReader(self._known, bases)
+        put = self._put(found, reader.places, is_attribute=False)
         names, path = dict(zip(map(id, self.params), self.names, strict=True)), f"{self.name}.state"
-        for owner, state in self.keeper.state.items():
+        other, by_parameter = {}, {}
+        for owner, state in self.state.items():
             if not isinstance(owner, Tensor):
                 other[owner] = state
             elif name := names.get(id(owner)):
-                by_parameter[name] = pack(state, f"{path}.{name}", partial(put, name))
-        self._state, self._other_state = by_parameter, pack(other, path, partial(put, ""))
-        self._tensors, self.entries = tensors, entries
+                below = f"{path}.{name}"
+                by_parameter[name] = pack(reader.plain(state, below, name), below, put)
+        self._state, self._other_state = by_parameter, pack(reader.plain(other, path), path, put)
+        reader.watch.add(self.state)
+        reader.watch.begin()
+        self._of_state, self._state_watch, self._read_from = found, reader.watch, self.state
 
-    def _describe(self, key: str, tensor: Tensor, parameter: str) -> Entry:
+    def _put(
+        self, found: _FoundTensors, places: Mapping[int, TensorPlace], *, is_attribute: bool
+    ) -> Put:
+        """Return a function that gives each tensor one key, and adds the tensor to `found`."""
+
+        def put(_: str, tensor: Tensor) -> str:
+            if id(tensor) not in found.keys:
+                key = (place := places[id(tensor)]).path
+                if is_attribute and place.parameter not in key:
+                    key += f".{place.parameter}"  # each pipeline stage may have such a path
+                while key in found.tensors:
+                    key += "'"  # {"a": {"b": x}, "a.b": y}
+                found.keys[id(tensor)], found.tensors[key] = key, tensor
+                is_known = _is_alike(self._tensors.get(key), tensor)
+                found.entries[key] = (
+                    self.entries[key]
+                    if is_known
+                    else structs.replace(
+                        self._describe(key, tensor, place), is_attribute=is_attribute
+                    )
+                )
+            return found.keys[id(tensor)]
+
+        return put
+
+    def checksums_of(self, param: Tensor) -> Node:
+        """Return the state of a parameter as a node, with checksums in place of its tensors."""
+        return with_checksums(ValueReader(self._known, {}).plain(self.state.get(param), "state"))
+
+    def _describe(self, key: str, tensor: Tensor, place: TensorPlace) -> Entry:
         """Return the entry of a state tensor.
 
         If its parameter is a DTensor, only a tensor with the same placement is known to have the
         same elements. Any other one belongs to its shard.
         """
-        if not parameter:
-            return entry_of(key, local_tensor(tensor), "states")
-        param = self.params[self._indexes[parameter]]
-        is_like = _placement_of(tensor) == _placement_of(param)
-        is_like &= not is_counter(key, tensor.shape)
+        local = local_tensor(tensor)
+        if not place.parameter:
+            entry = entry_of(key, local, "states", Scope.OWN if self._is_sharded else Scope.SHARED)
+            return structs.replace(entry, dim_order=_unusual_order(local, torch.empty(0)))
+        param = self._known.parameters[place.parameter]
+        is_like = placement_of(tensor) == placement_of(param)
+        is_like &= not place.is_inner and not is_counter(key, tensor.shape)
         scope = Scope.OWN if is_dtensor(param) and not is_like else Scope.SHARED
-        entry = entry_of(key, tensor if is_like else local_tensor(tensor), "states", scope)
-        order = () if is_dtensor(tensor) else _unusual_order(tensor, local_tensor(param))
         return structs.replace(
-            entry, parameter=parameter, is_like_parameter=is_like, dim_order=order
+            entry_of(key, tensor if is_like else local, "states", scope),
+            parameter=place.parameter,
+            is_like_parameter=is_like,
+            is_offloaded=local.is_cpu and not local_tensor(param).is_cpu,
+            dim_order=() if is_dtensor(tensor) else _unusual_order(tensor, local_tensor(param)),
         )
+
+    def _split(self, index: int, group: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the hyperparameters of a group, and the values with tensors or objects, which are
+        kept like attributes.
+
+        A tensor with one element is a hyperparameter if the set-up has made it, such as the
+        learning rate of a capturable optimizer. A restore writes its number into that tensor.
+        """
+        first = self.first_groups[index] if index < len(self.first_groups) else {}
+        numbers, state = {}, {}
+        for key, value in group.items():
+            if isinstance(value, Tensor):
+                is_state = value.numel() != 1 or not isinstance(first.get(key), Tensor)
+            else:
+                is_state = key != "params" and not _is_hyperparameter(value)
+            if is_state:
+                state[key] = value
+            elif key != "params":
+                numbers[key] = value.item() if isinstance(value, Tensor) else value
+        return numbers, state
+
+    def _read_state_in_groups(self) -> None:
+        self._in_groups.clear()
+        for index, group in enumerate(self.optimizer.param_groups):
+            self._note_state_in(index, self._split(index, group)[1])
+
+    def _note_state_in(self, index: int, state: dict[str, Any]) -> None:
+        prefix, known = f"{index}.", self._in_groups
+        now = {f"{prefix}{key}": value for key, value in state.items() if self._has_own_groups}
+        for key in [key for key in known if key.startswith(prefix) and key not in now]:
+            del known[key]
+        known.update(now)
 
     def _read_groups(self) -> list[ParameterGroup]:
         """Return the encoded hyperparameters. Schedulers change them, so they are compared at each
@@ -183,6 +342,7 @@ class ProtectedOptimizer(Protectable):
             names = iter(self.names)
             self._names_by_group = [list(islice(names, len(its["params"]))) for its in groups]
             self._is_regrouped = self.is_regrouped()
+            self._in_groups.clear()
         changed = False
         for index, group in enumerate(groups):
             values = list(group.values())
@@ -191,11 +351,12 @@ class ProtectedOptimizer(Protectable):
                 continue
             changed = True
             path = f"{self.name}.param_groups.{index}"
-            rest = _without_params(group)
-            self._group_nodes[index] = pack(_numbers(rest), path, _refuse)
+            numbers, state = self._split(index, group)
+            self._group_nodes[index] = pack(numbers, path, _no_tensor)
+            self._note_state_in(index, state)
             flat = [
                 item
-                for value in rest.values()
+                for value in map(group.get, numbers)
                 for item in (value if type(value) is tuple else (value,))
             ]
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
@@ -221,40 +382,45 @@ class ProtectedOptimizer(Protectable):
         strides.
 
         The result is `tensor` itself if it fits, or else a copy. It has the device and the memory
-        format of its parameter, unless the entry has a `dim_order`. But as in
-        `Optimizer.load_state_dict`, a `step` counter that was on the CPU usually stays there.
+        format of its parameter, unless the entry says otherwise. As in `Optimizer.load_state_dict`,
+        a `step` counter that was on the CPU usually stays there.
 
         Args:
             key: the name of the tensor, see `tensors`.
             tensor: None: return a tensor with uninitialised memory.
         """
-        if (index := self._indexes.get(entry.parameter)) is None:
-            return entry.empty() if tensor is None else tensor
         shape, dtype = entry.local_shape, dtype_of(entry.dtype)
         if tensor is not None:
             shape, dtype = (*tensor.shape,), tensor.dtype
-        param = local_tensor(self.params[index])
-        device = param.device
-        if entry.device == "cpu" and key.endswith(".step") and not self._steps_on_device(index):
-            device = torch.device("cpu")
+        param = self._known.parameters.get(entry.parameter)
+        device = self._device_for(key, entry, param)
         like = torch.empty(shape, device="meta")
-        if entry.dim_order and not (entry.is_like_parameter and is_dtensor(self.params[index])):
+        if entry.dim_order and not (entry.is_like_parameter and is_dtensor(param)):
             like = torch.empty_permuted(shape, entry.dim_order, device="meta")
-        elif tuple(shape) == tuple(param.shape):
-            like = torch.empty_like(param, device="meta")
+        elif param is not None and shape == local_tensor(param).shape:
+            like = torch.empty_like(local_tensor(param), device="meta")
         if tensor is not None and (tensor.device, tensor.stride()) == (device, like.stride()):
             return tensor
         empty = torch.empty_strided(shape, like.stride(), dtype=dtype, device=device)
         return empty if tensor is None else empty.copy_(tensor)
 
+    def _device_for(self, key: str, entry: Entry, param: Tensor | None) -> torch.device:
+        if param is None:
+            return on_device(torch.empty(0, device="cpu"), entry.device).device
+        is_on_host = entry.is_offloaded
+        if entry.device == "cpu" and key.endswith(".step") and entry.parameter in self._indexes:
+            is_on_host = not self._steps_on_device(self._indexes[entry.parameter])
+        device: torch.device = torch.device("cpu") if is_on_host else local_tensor(param).device
+        return device
+
     def new_tensor(self, key: str, entry: Entry) -> Tensor:
         """Return an uninitialised state tensor that fits the current sharding of its parameter."""
-        if not entry.is_like_parameter:
+        if not entry.is_like_parameter or not is_dtensor(self._param_of(entry)):
             return self.place(key, entry)
         return torch.empty_like(self._param_of(entry), dtype=dtype_of(entry.dtype)).detach()
 
     def _param_of(self, entry: Entry) -> Tensor:
-        return self.params[self._indexes[entry.parameter]]
+        return self._known.parameters[entry.parameter]
 
     def _steps_on_device(self, index: int) -> bool:
         """Return whether the optimizer keeps the `step` counter of this parameter on its device."""
@@ -271,15 +437,18 @@ class ProtectedOptimizer(Protectable):
         self.set_hyperparameters(saved)
 
     def hyperparameters(self) -> list[dict[str, Any]]:
-        """Return the parameter groups without their parameters, and with numbers for tensors."""
-        return [_numbers(_without_params(group)) for group in self.optimizer.param_groups]
+        """Return the parameter groups without parameters and state, with numbers for tensors."""
+        return [self._split(*pair)[0] for pair in enumerate(self.optimizer.param_groups)]
 
     def set_hyperparameters(self, groups: list[dict[str, Any]]) -> None:
         """Restore a result of `hyperparameters`."""
-        for group, saved in zip(self.optimizer.param_groups, groups, strict=True):
+        for index, (group, saved) in enumerate(
+            zip(self.optimizer.param_groups, groups, strict=True)
+        ):
+            first = self.first_groups[index] if index < len(self.first_groups) else {}
             for key, value in saved.items():
                 old = group.get(key)
-                if isinstance(old, Tensor):
+                if isinstance(old, Tensor) and isinstance(first.get(key), Tensor):
                     with torch.no_grad():
                         old.fill_(value)
                 else:
@@ -301,22 +470,39 @@ class ProtectedOptimizer(Protectable):
             return sharded
 
         self.load_state_dict(metadata := snapshot.metadata.optimizers[self.name])
-        self.write_state(metadata, get)
+        self.write_state(metadata, get, snapshot.states)
 
-    def write_state(
-        self, metadata: OptimizerMetadata, get: Callable[[str, str, str], Tensor]
-    ) -> None:
-        """Replace the state of the optimizer.
+    def write_state(self, metadata: OptimizerMetadata, get: GetTensor, values: Tensors) -> None:
+        """Replace the state and the attributes of the optimizer.
 
         Args:
-            get: returns each tensor, given the name of its parameter and the arguments of `Get`.
+            values: see `OptimizerAttributes.write`.
         """
-        state = self.keeper.state
-        state.clear()
+        groups = self.optimizer.param_groups
+        self._read_state_in_groups()
+        old = set(self._in_groups)
+        builder = self.attributes.write(metadata.attributes, self._known, get, values)
+        for path in sorted(old | self._in_groups.keys()):
+            index, _, key = path.partition(".")
+            if path in self._in_groups:
+                groups[int(index)][key] = self._in_groups[path]
+            elif key not in unpack(metadata.groups[int(index)].hyperparameters, _no_tensor):
+                del groups[int(index)][key]
+        (state := self.state).clear()
         for name, node in metadata.state.items():
-            state[self.params[self._indexes[name]]] = unpack(node, partial(get, name))
-        state.update(unpack(metadata.other_state, partial(get, "")))
-        self._values = None
+            state[self.params[self._indexes[name]]] = builder.build(unpacked(node), name)
+        state.update(builder.build(unpacked(metadata.other_state)))
+        self._read_from, self._group_values = None, []
+
+
+def undivided_values(metadata: Metadata) -> dict[str, Node]:
+    """Return the state of the optimizers that is not listed by parameter, by path."""
+    values: dict[str, Node] = {}
+    for name, saved in metadata.optimizers.items():
+        values |= saved.attributes
+        if saved.other_state:
+            values[f"{name}.state"] = saved.other_state
+    return values
 
 
 def is_counter(key: str, shape: Sequence[int]) -> bool:
@@ -349,12 +535,22 @@ def _unusual_order(tensor: Tensor, param: Tensor) -> tuple[int, ...]:
     return tuple(sorted(range(tensor.dim()), key=lambda dim: -strides[dim]))
 
 
-def _placement_of(tensor: Any) -> tuple[Any, ...]:
-    """Return a value that is equal for tensors of which each rank has the same elements."""
-    if not is_dtensor(tensor):
-        return (tensor.shape,)
-    axes = zip(tensor.placements, tensor.device_mesh.shape, strict=True)
-    return tensor.shape, tensor.device_mesh, *(its for its, size in axes if size > 1)
+def with_driven(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the objects, and the optimizers that these drive, such as the one in a Lookahead.
+
+    Such an optimizer gets a name like "optimizer/base", unless it has one. Its hooks show a step
+    even if the script calls it directly, or if its wrapper runs no hooks.
+    """
+    found, todo = dict(objects), list(objects.items())
+    for name, value in todo:
+        if not isinstance(value, Optimizer):
+            continue
+        complete_optimizer(value)
+        for path, inner in driven_by(value).items() if keeper_of(value) is value else ():
+            if not any(inner is other for other in found.values()):
+                todo.append((key := f"{name}{path.replace('.', SEPARATOR)}", inner))
+                found[key] = inner
+    return found
 
 
 def keeper_of(optimizer: Optimizer) -> Optimizer:
@@ -417,23 +613,16 @@ def _copy_of(group: dict[str, Any]) -> dict[str, Any]:
     return {**group, "params": list(group["params"])}
 
 
-def _without_params(group: dict[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in group.items() if key != "params"}
+def _is_hyperparameter(value: Any) -> bool:
+    """Return whether a value consists only of numbers and strings."""
+    items = value if type(value) in (tuple, list) else (value,)
+    if ATOMS.issuperset(map(type, items)):
+        return True
+    with suppress(ConfigError):
+        pack(value, "", _no_tensor)
+        return True
+    return False
 
 
-def _numbers(group: dict[str, Any]) -> dict[str, Any]:
-    """Replace tensors with one element by numbers, for example the learning rate of a capturable
-    optimizer. `load_state_dict` writes the number back into the tensor."""
-    return {
-        key: value.item() if isinstance(value, Tensor) and value.numel() == 1 else value
-        for key, value in group.items()
-    }
-
-
-def _refuse(path: str, tensor: Tensor) -> str:
-    """Raise ConfigError, because a hyperparameter is a tensor with several elements."""
-    raise ConfigError(f"{path} is a tensor, which cannot be saved as a hyperparameter: use numbers")
-
-
-def _no_tensor(key: str, kind: str) -> Tensor:
+def _no_tensor(key: str, _: object) -> NoReturn:
     raise ConfigError(f"{key} must not be a tensor")

@@ -26,7 +26,8 @@ from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, Metadata, Scope, entry_of
 from resilient.state.objects.fills import allocate, take_over
 from resilient.state.objects.modules import BufferSlot, ProtectedModule
-from resilient.state.objects.optimizers import ProtectedOptimizer
+from resilient.state.objects.optimizer_attributes import driven_by
+from resilient.state.objects.optimizers import ProtectedOptimizer, with_driven
 from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.owners import object_of
@@ -41,6 +42,7 @@ from resilient.torch_private.tensors import (
     init_scale,
     is_dtensor,
     local_tensor,
+    runs_step_hooks,
     scaler_state,
 )
 
@@ -72,7 +74,6 @@ class ProtectedObjects:
         shards: those of them that are a `Shard`.
         entries: of the parameters, and of the buffers as they were at `job.protect`.
         aliases: for each further name of a tied parameter, its name in `parameters`.
-        own_formats: the names of the optimizers that are read with `state_dict()`.
         of_rank: the objects that may differ between the ranks, by name.
         of_some: the names of the objects that only some ranks have, now or in the state to be
             restored; see owners.py. A part may have or lack them.
@@ -90,7 +91,7 @@ class ProtectedObjects:
         of_some: Iterable[str] = (),
         before: ProtectedObjects | None = None,
     ) -> None:
-        self.of_some = set(of_some)
+        self.of_some, objects = set(of_some), objects if before else with_driven(objects)
         # A tensor gets its first name, which must be the same on all ranks.
         self.objects = dict(sorted(objects.items(), key=lambda item: item[0] in self.of_some))
         self.is_sharded = sharded
@@ -99,15 +100,12 @@ class ProtectedObjects:
         self.aliases: dict[str, str] = {}
         self._names: dict[int, str] = {}  # of parameters, by id
         self.optimizers: list[ProtectedOptimizer] = []
-        self.own_formats: list[str] = []
         self.scalers: list[torch.amp.GradScaler] = []
         self.of_rank: dict[str, Any] = {}
         self._modules: dict[str, ProtectedModule] = {}
         self._buffers: dict[str, BufferSlot] = {}
-        self._others: list[tuple[str, Protectable | LRScheduler | Optimizer]] = []
+        self._others: list[tuple[str, Protectable | LRScheduler]] = []
         self._claimed = derived_ids(objects)
-        self._hooked: list[Optimizer] = []
-        self._all_optimizers: dict[str, ProtectedOptimizer] = {}  # also those with their own format
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
@@ -127,10 +125,11 @@ class ProtectedObjects:
         self.of_rank = {k: v for k, v in self.of_rank.items() if id(v) not in self._claimed}
         self._check_groups()
         self._name_trained()
+        self._find_attributes(before)
         self.entries: dict[str, Entry] = self._describe(before)
 
     def _describe(self, before: ProtectedObjects | None) -> dict[str, Entry]:
-        params = (param for its in self._all_optimizers.values() for param in its.params)
+        params = (param for entry in self.optimizers for param in entry.params)
         trained = {id(param) for param in params if param.requires_grad}
         entries = {
             key: structs.replace(entry_of(key, its, "parameters"), is_frozen=id(its) not in trained)
@@ -148,10 +147,38 @@ class ProtectedObjects:
         for entry in self.optimizers:
             entry.set_names([self._names[id(param)] for param in entry.params])
 
+    def _find_attributes(self, before: ProtectedObjects | None) -> None:
+        """Let each optimizer note its attributes, except for the other protected objects."""
+        modules = (value for value in self.objects.values() if isinstance(value, nn.Module))
+        parts = (part for module in modules for part in module.modules())
+        foreign = dict.fromkeys([*self._claimed, *map(id, parts)])
+        foreign |= {id(value): value for value in (*self.objects.values(), *self._in_optimizers)}
+        for index, entry in enumerate(self.optimizers):
+            old = before.optimizers[index] if before else None
+            entry.find_attributes(self.optimizers[index + 1 :], foreign, old)
+
+    @property
+    def _in_optimizers(self) -> list[Any]:
+        """The containers in the optimizers that a script may use."""
+        return [
+            part
+            for optimizer in self.hooked
+            for part in (optimizer.param_groups, *optimizer.param_groups, optimizer.state)
+        ]
+
+    def take_lines(self) -> list[str]:
+        """Return the lines about attributes of optimizers that are not restored."""
+        lines = []
+        for entry in self.optimizers:
+            entry.attributes.check_left_out()
+            lines += entry.attributes.lines
+            entry.attributes.lines = []
+        return lines
+
     @property
     def hooked(self) -> list[Optimizer]:
         """Every optimizer whose step makes the state dirty."""
-        return self._hooked
+        return [entry.optimizer for entry in self.optimizers]
 
     @property
     def extra_states(self) -> list[str]:
@@ -161,7 +188,7 @@ class ProtectedObjects:
 
     def is_outdated(self) -> bool:
         """Return whether an optimizer has other groups now, or a module has other parts."""
-        has_new_groups = any(entry.has_new_groups() for entry in self._all_optimizers.values())
+        has_new_groups = any(entry.has_new_groups() for entry in self.optimizers)
         return has_new_groups or self.has_new_parts()
 
     def has_new_parts(self) -> bool:
@@ -225,32 +252,19 @@ class ProtectedObjects:
     def _add_optimizer(
         self, name: str, optimizer: Optimizer, before: ProtectedObjects | None
     ) -> None:
-        kind = type(optimizer).__name__
-        if not getattr(
-            type(optimizer).step, "hooked", False
-        ) or "_optimizer_step_pre_hooks" not in (vars(optimizer)):
+        if not runs_step_hooks(optimizer) and not driven_by(optimizer):
             raise ConfigError(
-                f"job.protect({name}=...) has the type {kind}, whose step() runs no torch step "
-                "hooks: call torch.optim.Optimizer.__init__() in it"
+                f"job.protect({name}=...) has the type {type(optimizer).__name__}, whose step() "
+                "runs no torch step hooks: call torch.optim.Optimizer.__init__() in it"
             )
-        entry = ProtectedOptimizer(name, optimizer)
-        given = [id(value) for value in (*self.objects.values(), entry.keeper)]
-        for attribute, inner in vars(optimizer).items():
-            if isinstance(inner, Optimizer) and id(inner) not in given:
-                raise ConfigError(
-                    f"job.protect({name}=...) drives another optimizer in .{attribute}: protect "
-                    "that one too, under a name of its own"
-                )
-        if any(other is optimizer for other in self._hooked):
+        if any(other is optimizer for other in self.hooked):
             return  # given twice under two names
-        self._hooked.append(optimizer)
-        own_format = entry.keeper is optimizer and (
-            type(optimizer).state_dict is not Optimizer.state_dict
-            or type(optimizer).load_state_dict is not Optimizer.load_state_dict
+        entry = ProtectedOptimizer(
+            name, optimizer, self.parameters, self._names, is_sharded=self.is_sharded
         )
-        self._all_optimizers[name] = entry
         if before is not None:
-            entry.first_groups = before._all_optimizers[name].first_groups
+            entry.first_groups = before.optimizers[len(self.optimizers)].first_groups
+        self.optimizers.append(entry)
         # A new process has the parameters of the first groups, whatever the script does later.
         for index, param in enumerate(p for its in entry.first_groups for p in its["params"]):
             key = f"{name}.param.{index}"
@@ -259,15 +273,11 @@ class ProtectedObjects:
                 self._claimed.add(id(param))
                 self._names[id(param)] = key
                 self.parameters[key] = param
-        if own_format:
-            self._others.append((name, optimizer))  # only it knows what its state is
-            self.own_formats.append(name)
-        else:
-            self.optimizers.append(entry)
 
     def _check_groups(self) -> None:
         """Raise ConfigError if `fit_groups` could not give a new optimizer its current groups."""
-        for name, entry in self._all_optimizers.items():
+        for entry in self.optimizers:
+            name, groups = entry.name, entry.optimizer.param_groups
             for param in entry.params:
                 if id(param) not in self._names:
                     raise ConfigError(
@@ -275,11 +285,11 @@ class ProtectedObjects:
                         "protected module has, so a fault would lose it: create it in a module "
                         "before job.protect(), and protect this module"
                     )
-            has_inner = entry.keeper is not entry.optimizer
-            is_fixed = name in self.own_formats
-            if (entry.is_regrouped() and (is_fixed or has_inner)) or (
-                is_fixed and len(entry.optimizer.param_groups) != len(entry.first_groups)
-            ):
+            # A restore would give each list its own new group, so a scheduler would miss one.
+            lists = (other.param_groups for other in self.hooked)
+            of_others = {id(group) for other in lists if other is not groups for group in other}
+            is_shared = not of_others.isdisjoint(map(id, groups[len(entry.first_groups) :]))
+            if is_shared or (entry.is_regrouped() and entry.keeper is not entry.optimizer):
                 raise ConfigError(
                     f"the parameter groups of {name} have changed, which a recovery cannot repeat "
                     f"for a {type(entry.optimizer).__name__}: give it all parameters before "
@@ -326,7 +336,7 @@ class ProtectedObjects:
     # ------------------------------------------------------------ reading
 
     def read_tensors(self, *, with_optimizers: bool = True) -> StateSnapshot:
-        """Return the current state of the modules and of the plain optimizers, by reference."""
+        """Return the current state of the modules and of the optimizers, by reference."""
         optimizers = self.optimizers if with_optimizers else []
         metadata = Metadata(optimizers={its.name: its.state_dict() for its in optimizers})
         states = {key: tensor for its in optimizers for key, tensor in its.tensors().items()}
@@ -338,7 +348,7 @@ class ProtectedObjects:
         return reduce(or_, (its.entries for its in self.optimizers), self.entries)
 
     def read_objects(self) -> tuple[dict[str, Node], Tensors]:
-        """Read the state of everything except modules and plain optimizers.
+        """Read the state of everything except modules and optimizers.
 
         Returns:
             A node for each name, and copies of the tensors. An object in `of_rank` has the node
@@ -363,8 +373,7 @@ class ProtectedObjects:
     def replicated(self) -> list[Any]:
         """Return the objects that this class restores, and the parts of them that scripts use."""
         found = [its for name, its in self.objects.items() if name not in self.of_rank]
-        for optimizer in self._hooked:
-            found += [optimizer.param_groups, *optimizer.param_groups, optimizer.state]
+        found += self._in_optimizers
         return [*found, *self.parameters.values(), *self.read_buffers().values()]
 
     def read_schedules(self) -> dict[str, Any]:
@@ -436,7 +445,7 @@ class ProtectedObjects:
         first.metadata, first.others = structs.replace(first.metadata, objects=objects), copies
         saved, entries = part.metadata.names, part.manifest.entries
         # Another rank may get this part; see `with_first_values`.
-        new = self._of_all(objects.keys() - saved - {*self.own_formats})
+        new = self._of_all(objects.keys() - saved)
         if not self.is_sharded and not part.manifest.placement.has_mesh:  # else it has only pieces
             having = set(map(object_of, self.parameters)) - part.manifest.state_dicts.keys()
             new |= self._of_all(filter(self.has_own_name, having))
@@ -542,7 +551,7 @@ class ProtectedObjects:
             if mine is not None and mine.shape == shape and mine.dtype == dtype:
                 return local_of(mine)
         for optimizer in self.optimizers if entry.kind == "states" else ():
-            if key.startswith(f"{optimizer.name}.state."):
+            if key.startswith(f"{optimizer.name}."):
                 return optimizer.place(key, entry)
         return entry.empty()
 

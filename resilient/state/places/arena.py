@@ -6,7 +6,7 @@ arena. A description at the start of the arena says where each tensor is.
 
 **The values in an arena are used only after checksums have shown that they are those of the
 commit.** A seal alone proves nothing, because a script may write to a tensor at any time. `unseal`
-only saves an attempt that would fail. The checksums come from the `Watch` of the commit. A GPU
+only saves an attempt that would fail. The checksums come from the `WriteWatch` of the commit. A GPU
 copies them in the order of its stream, and then writes a number that only this seal has. So the
 host need not wait, and the seal is void until the GPU is there.
 """
@@ -37,7 +37,7 @@ from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part
 from resilient.state.snapshot import Tensors
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient.torch_private.interception import plain_storage, use_expandable_segments
 from resilient.torch_private.names import ARENA
 
@@ -122,7 +122,7 @@ class _Content(NamedTuple):
             tensors[_ALL_COPIES] = _flat(self.blocks[device.copies], torch.uint8)
             expected = {name: stored[start:end] for name, (start, end) in device.checksums.items()}
             has_salt = int.from_bytes(stored[:8], sys.byteorder) == self.description.salt
-            if not has_salt or Watch(tensors).checksums() != expected:
+            if not has_salt or WriteWatch(tensors).checksums() != expected:
                 return False
         return True
 
@@ -283,7 +283,7 @@ class Arena:
 
     # ------------------------------------------------------------ sealing
 
-    def seal(self, label: StateCopy, part: Part, watch: Watch) -> None:
+    def seal(self, label: StateCopy, part: Part, watch: WriteWatch) -> None:
         """Bring a part into the arena, and seal it. No large tensor of the watch is read again.
 
         Raises:
@@ -353,7 +353,7 @@ class Arena:
         return self._copies[device]
 
     def _store_checksums(
-        self, device: torch.device, tensors: Tensors, watch: Watch, salt: int
+        self, device: torch.device, tensors: Tensors, watch: WriteWatch, salt: int
     ) -> tuple[Block, dict[str, tuple[int, int]]]:
         """Write the checksums of some tensors of a device, and return their block and places.
 
@@ -362,7 +362,7 @@ class Arena:
         places: dict[str, tuple[int, int]] = {}
         pieces, size = [], 8
         others = {name: t for name, t in tensors.items() if watch.place_of(name, t) is None}
-        for source in watch, Watch(others):
+        for source in watch, WriteWatch(others):
             if (piece := source.on_devices.get(device)) is not None:
                 for name, tensor in tensors.items():
                     if name not in places and (place := source.place_of(name, tensor)):

@@ -55,7 +55,7 @@ from resilient.state.places.copy_interval import MIN_INTERVAL, QUIET_STEPS, Pace
 from resilient.state.places.part_files import PartImage, Piece, read_image, view_of
 from resilient.state.snapshot import Tensors, ToHost
 from resilient.state.threads import start_thread
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 
 AUTOMATIC = -1
 """Stands for the interval that copy_interval.py chooses."""
@@ -589,7 +589,7 @@ class MemoryCheckpoints:
         part: Part,
         request: DiskRequest | None = None,
         *,
-        watch: Watch | None = None,
+        watch: WriteWatch | None = None,
         is_kept: bool = True,
         gate: CopyGate | None = None,
     ) -> bool:
@@ -780,9 +780,15 @@ class _ReadBack:
     """
 
     def __init__(
-        self, part: Part, watch: Watch | None, data: mmap.mmap, num_bytes: int, *, has_frozen: bool
+        self,
+        part: Part,
+        watch: WriteWatch | None,
+        data: mmap.mmap,
+        num_bytes: int,
+        *,
+        has_frozen: bool,
     ) -> None:
-        self._watch, self._data, self._num_bytes = watch or Watch({}), data, num_bytes
+        self._watch, self._data, self._num_bytes = watch or WriteWatch({}), data, num_bytes
         self._watch.fetch()
         entries, is_apart = part.manifest.entries, part.manifest.frozen_id and not has_frozen
         self._is_on_cpu = {

@@ -5,7 +5,7 @@ FSDP2 never does. So the statistics of BatchNorm, for example, differ at each co
 such buffers in its record; see rank_state.py. A replacement gets all others from another rank.
 
 A record is written and sent in each step, so it leaves out a *constant* buffer, such as a mask.
-Such a buffer has been equal on all ranks and unchanged since their first comparison. A `Watch`
+Such a buffer has been equal on all ranks and unchanged since their first comparison. A `WriteWatch`
 shows its first change, which may happen on some ranks only. Their records then also have the old
 value, for the ranks that have not changed it.
 """
@@ -22,7 +22,7 @@ from torch import Tensor, nn
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
 from resilient.state.snapshot import Tensors
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import (
     is_dtensor,
     is_saved,
@@ -54,7 +54,7 @@ class ModuleBuffers(Fields):
             for name, by_path in owners.items()
         }
         self._constants: dict[str, bytes] = {}  # the values of the constant fields
-        self._watch: Watch | None = None  # of these fields, from the first comparison on
+        self._watch: WriteWatch | None = None  # of these fields, from the first comparison on
 
     def _buffers(self, field: str) -> list[Tensor]:
         """Return the buffers of a field. They are looked up, because scripts may replace them."""
@@ -81,7 +81,7 @@ class ModuleBuffers(Fields):
             self._constants = self._bytes_of(self._places)
         for field in self._changed().union(differing):
             self._constants.pop(field, None)
-        self._watch = Watch(self._by_name(self._constants))
+        self._watch = WriteWatch(self._by_name(self._constants))
 
     def large_fields(self) -> dict[str, bool]:
         """Return for each field that is too large for a record whether `state_dict()` has it."""

@@ -845,9 +845,17 @@ def test_an_alias_of_a_replaced_parameter_does_not_overwrite_the_restored_one():
     assert_same(Run(protected, build, ResumePoint.in_memory(1, (0,))).model.state_dict(), expected)
 
 
-class OwnFormat(torch.optim.SGD):
-    def state_dict(self):
-        return super().state_dict()
+class OwnList(torch.optim.SGD):
+    """Has the groups of an inner optimizer in a list of its own."""
+
+    def __init__(self, params, **options):
+        self.base = torch.optim.SGD(params, **options)
+        super().__init__(self.base.param_groups)
+
+
+def share_a_new_group(run):
+    run.optimizer.base.add_param_group({"params": []})
+    run.optimizer.param_groups.append(run.optimizer.base.param_groups[-1])
 
 
 def train_a_stranger(run):
@@ -866,7 +874,7 @@ def train_a_new_layer(run):
         (torch.optim.SGD, train_a_new_layer, "model.c.bias was added"),
         (torch.optim.SGD, lambda run: run.model.update({"c": nn.Linear(2, 2)}), "model.c.bias was"),
         (torch.optim.SGD, lambda run: assign_twice_the_weights(run.model), "a.weight was replaced"),
-        (OwnFormat, exchange_a_parameter, "the parameter groups of optimizer have changed"),
+        (OwnList, share_a_new_group, "the parameter groups of optimizer have changed"),
     ],
 )
 def test_a_change_that_cannot_come_back_is_refused_at_its_commit(kind, change, words):
@@ -939,10 +947,9 @@ def test_extra_state_and_own_format_of_an_optimizer():
     for step in range(1, 5):
         run.model(torch.ones(1, 2)).sum().backward()
         run.model.calls += 1
-        run.optimizer.slow += 1
         run.optimizer.step()
+        run.optimizer.slow += 1
         protected.commit(step)
-    run.optimizer.slow += 1
     protected.state_copies()
     again = Run(protected, build, ResumePoint.in_memory(4, (0,)))
     assert again.model.calls == 4
@@ -1005,7 +1012,6 @@ def test_the_records_of_a_predecessor():
         (lambda m, o: {"model": nn.LazyLinear(3)}, ["model.weight", "run one batch"]),
         (lambda m, o: {"model": m, "o": Duck(m)}, ["o=", "without torch's step hooks"]),
         (lambda m, o: {"model": m, "o": Unhooked(m)}, ["o=", "no torch step hooks"]),
-        (lambda m, o: {"model": m, "o": Sharpness(o)}, ["o=", ".base", "protect that one too"]),
         (lambda m, o: {"model": m, "x": Holder({"a": [print]})}, ["x.a.0", "builtin_function"]),
         (
             lambda m, o: {"model": nn.Module().register_module("x", None) or Meta()},
@@ -1057,14 +1063,10 @@ class Duck(Holder):
 
 class Unhooked(torch.optim.SGD):
     def __init__(self, model):
-        self.defaults, self.state = {}, {}
         self.param_groups = [{"params": list(model.parameters())}]
 
-
-class Sharpness(torch.optim.SGD):
-    def __init__(self, base):
-        super().__init__(base.param_groups[0]["params"], lr=0.1)
-        self.base = base
+    def step(self):
+        pass
 
 
 @pytest.mark.parametrize("change", ["shape", "dtype", "missing", "extra", "objects", "order"])

@@ -228,7 +228,7 @@ def test_what_cannot_be_resharded_is_refused_at_the_commit_that_sees_it_first(
     tmp_path: Path,
 ) -> None:
     for nested, factored, average in run_ranks(tmp_path, 2, keep_what_cannot_be_resharded):
-        assert "model.0.weight.factors.0 is a tensor inside of other optimizer state" in nested
+        assert not nested, "tensors in a list stay on their mesh"
         assert "optimizer.state.model.0.weight.rows is a DTensor with another shape" in factored
         assert (
             "average.0.weight is a tensor of shape (" in average

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
-from resilient.state.watch import WIDTH, Watch
+from resilient.state.watch import WIDTH, WriteWatch
 from tests.components.state.passes import Passes
 
 ROW = 2 * WIDTH  # elements of float32
@@ -31,7 +31,7 @@ FORMS = {
 @pytest.mark.parametrize("form", FORMS)
 def test_one_changed_element_is_found_anywhere_and_in_any_copy(form):
     tensor = FORMS[form]()
-    watch, size = Watch({"x": tensor, "empty": torch.empty(0, 3)}), tensor.numel()
+    watch, size = WriteWatch({"x": tensor, "empty": torch.empty(0, 3)}), tensor.numel()
     assert not watch.written({"x": tensor, "empty": torch.empty(0, 3)})
     assert not watch.written({"x": tensor.resolve_conj().contiguous().clone()})
     for position in {0, size // 3, size - 1}:
@@ -48,14 +48,14 @@ def test_an_address_from_before_the_watch_hides_no_write():
     tensors = {name: torch.ones(100_000) for name in ("numpy", "dlpack", "address", "untouched")}
     array, view = tensors["numpy"].numpy(), from_dlpack(to_dlpack(tensors["dlpack"]))
     number = ctypes.c_float.from_address(tensors["address"].data_ptr() + 4 * 54_321)
-    watch = Watch(tensors)
+    watch = WriteWatch(tensors)
     array[54_321] = view[54_321] = number.value = -1.0
     assert watch.written(tensors) == {"numpy", "dlpack", "address"}
 
 
 def test_exchanges_signs_and_other_forms_are_found():
     tensor = torch.rand(256, 512, dtype=torch.float64)
-    watch = Watch({"x": tensor})
+    watch = WriteWatch({"x": tensor})
     forms = tensor.view(512, 256), tensor.view(torch.int64)
     for other in -tensor, tensor.roll(1, 0), tensor.flip(1), *forms:
         assert watch.written({"x": other}) == {"x"}
@@ -68,5 +68,5 @@ def test_exchanges_signs_and_other_forms_are_found():
 def test_a_dense_tensor_is_not_copied(is_transposed):
     tensor = torch.rand(1023, 1023)
     with Passes(tensor.nbytes) as passes:
-        Watch({"x": tensor.T if is_transposed else tensor})
+        WriteWatch({"x": tensor.T if is_transposed else tensor})
     assert passes.num_allocated + passes.num_written < 0.01

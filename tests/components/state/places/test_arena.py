@@ -28,7 +28,7 @@ from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
 from resilient.state.snapshot import StateSnapshot, Tensors
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import mark_memory, take_marks
 from tests.support.waiting import wait_until
 
@@ -71,7 +71,7 @@ def tensors() -> Tensors:
 
 
 def sealed(arena: Arena, state: Tensors) -> Tensors:
-    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), Watch(state))
+    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), WriteWatch(state))
     return state
 
 
@@ -163,7 +163,7 @@ def test_a_doubtful_arena_is_refused_and_freed(node, damage):
 def test_a_seal_has_the_checksums_of_the_commit_and_reads_only_the_rest(node, is_watched):
     def write_and_seal(arena: Arena) -> Tensors:
         state = tensors()
-        watch = Watch(state if is_watched else {"small": state["small"]})
+        watch = WriteWatch(state if is_watched else {"small": state["small"]})
         state["large"][9000] = -1
         arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), watch)
         return state

@@ -23,7 +23,7 @@ from resilient.state.encoding import encode
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.watch import Watch
+from resilient.state.watch import WriteWatch
 from resilient_run.helpers import peer_checkpoint
 from tests.components.state.writing import part_of
 from tests.support.waiting import wait_until
@@ -37,7 +37,7 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
     part = part_of(step, state or state_of(step))
-    return checkpoints.begin(StateCopy(step), part, request, watch=Watch(part.tensors))
+    return checkpoints.begin(StateCopy(step), part, request, watch=WriteWatch(part.tensors))
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:

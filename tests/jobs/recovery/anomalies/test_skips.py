@@ -16,6 +16,14 @@ class Shrinks(torch.optim.Optimizer):
         for param in self.param_groups[0]["params"]:
             param.mul_(0.99).sub_(0.1 * param.grad)
 
+class Wrapper(torch.optim.Optimizer):  # it runs no hooks
+    def __init__(self, base):
+        self.base, self.param_groups = base, base.param_groups
+
+    def step(self):
+        self.base.step()
+        self.param_groups[0]["params"][0].data.mul_(0.9)
+
 @resilient.train
 def main(job):
     torch.manual_seed(0)
@@ -25,6 +33,9 @@ def main(job):
         optimizer = torch.optim.LBFGS(model.parameters(), max_iter=2)
     update, loader = optimizer.step, job.loader(torch.randn(2000, 2), 2)
     other = Shrinks([torch.nn.Parameter(torch.ones(1))], {})
+    if "wrapped" in sys.argv:
+        optimizer, update = Wrapper(optimizer), lambda: optimizer.step()
+        optimizer.zero_grad = optimizer.base.zero_grad
     job.protect(model=model, optimizer=optimizer, other=other, average=average, loader=loader)
 
     def backward():
@@ -56,7 +67,7 @@ main()
 def run(launch, shared_script):
     def run(habit: str, *options: str, code: int = 0):
         done = launch(
-            *options, script=shared_script(SCRIPT), arguments=(habit,), num_ranks=1
+            *options, script=shared_script(SCRIPT), arguments=habit.split("+"), num_ranks=1
         ).wait()
         assert done.code == code, done.text()
         return done
@@ -69,6 +80,10 @@ def test_no_optimizer_runs_in_a_skipped_step_and_an_average_counts_it(run):
     nan = "--inject=nan-gradient:step=10", "--memory-checkpoint-every=9"
     *left_out, result = run("usual", "--skip-steps=7", *nan).stdout.splitlines()
     assert len(left_out) == 300 and [result] == run("by hand").stdout.splitlines()
+
+
+def test_a_wrapper_without_hooks_does_nothing_in_a_skipped_step(run):
+    assert run("usual+wrapped", "--skip-steps=7").stdout == run("by hand+wrapped").stdout != ""
 
 
 def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):

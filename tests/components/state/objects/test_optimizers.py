@@ -1,0 +1,277 @@
+"""Optimizers that keep their state in unusual ways compute what they compute in plain torch."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+import weakref
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from resilient.errors import ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.objects.optimizer_values import KnownNames, packages_of
+from resilient.state.protect import Protected
+from resilient.torch_private.tensors import local_tensor, tree_leaves
+from tests.components.ranks import run_ranks
+from tests.components.state.test_protect_sharded import BEGINNING, Entries, refusal, whole
+from tests.support import optimizers as kinds
+
+DATA = torch.randn(8, 24, generator=torch.Generator().manual_seed(5))
+KINDS = [
+    *(kinds.Rotating, kinds.ByteMomentum, kinds.ScaledAdam, kinds.Slow),
+    *(kinds.WithHelpers, kinds.Flat, kinds.Masters),
+]
+
+
+def build(kind, width=24):
+    torch.manual_seed(1)
+    model = nn.Sequential(nn.Linear(24, width), nn.Tanh(), nn.Linear(width, 4))
+    return model, kind(list(model.parameters()))
+
+
+def make_step(model, optimizer):
+    model.zero_grad()
+    model(DATA).square().mean().backward()
+    optimizer.step()
+
+
+def enter(protected, kind, point=BEGINNING, **options):
+    model, optimizer = build(kind, **options)
+    objects = {"model": model, "optimizer": optimizer}
+    protected.protect(objects, resume_point=point, rank=0, world_size=1)
+    return model, optimizer
+
+
+def train(protected, model, optimizer, steps):
+    for step in steps:
+        make_step(model, optimizer)
+        protected.commit(step + 1)
+
+
+def same_bits(one, other):
+    return all(torch.equal(*pair) for pair in zip(whole(one), whole(other), strict=True))
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_survivor_and_a_new_process_keep_the_bits_of_plain_torch(kind, tmp_path):
+    notes, point = [], BEGINNING
+    options = {"note": notes.append, "checkpoint_directory": str(tmp_path), "checks_finite": True}
+    protected = Protected(**options)
+    for stop, is_new_process in ((3, False), (5, True), (7, False), (8, True), (11, False)):
+        model, optimizer = enter(protected, kind, point)
+        train(protected, model, optimizer, range(point.step, stop))
+        assert protected.poison.in_committed() is None
+        if is_new_process:
+            protected.disk.persist(stop, str(tmp_path))
+            protected, point = Protected(**options), ResumePoint(ResumeKind.DISK, stop)
+        else:
+            assert [copy.step for copy in protected.state_copies()] == [stop]
+            point = ResumePoint.in_memory(stop, (0,))
+    plain = build(kind)
+    for _ in range(11):
+        make_step(*plain)
+    assert same_bits(model, plain[0]) and not notes
+
+
+class NewBytes(TorchDispatchMode):
+    """Counts the bytes of the results that have new memory."""
+
+    num_bytes = 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **kwargs or {})
+        given, made = (
+            {leaf.untyped_storage() for leaf in tree_leaves(tree) if isinstance(leaf, torch.Tensor)}
+            for tree in ((args, kwargs), result)
+        )
+        self.num_bytes += sum(storage.nbytes() for storage in made - given)
+        return result
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_commit_copies_the_state(kind):
+    """The smallest of these states has one byte for each weight. Checksums need a few kilobytes."""
+    protected = Protected()
+    model, optimizer = enter(protected, kind, width=512 if kind is kinds.Rotating else 16384)
+    train(protected, model, optimizer, range(2))
+    make_step(model, optimizer)
+    with NewBytes() as counter:
+        protected.commit(3)
+    states = protected.live.snapshot(3).states.values()
+    assert {type(tensor) for tensor in states} <= {torch.Tensor, nn.Parameter}
+    assert counter.num_bytes < sum(tensor.nbytes for tensor in states) / 4
+
+
+class Counting(torch.optim.SGD):
+    """Has a setting and a counter in attributes, and replaces a tensor in each step."""
+
+    setting = 1
+
+    def __init__(self, params):
+        super().__init__(params, lr=0.1)
+        self.rank, self.count, self.sums = self.setting, 0, [torch.zeros(2)]
+
+    def step(self, closure=None):
+        self.count, self.sums = self.count + 1, [self.sums[0] + 1]
+
+
+def test_an_attribute_that_has_not_changed_stays_as_the_set_up_makes_it(monkeypatch):
+    model, optimizer = enter(protected := Protected(), Counting)
+    first = weakref.ref(optimizer.sums[0])
+    train(protected, model, optimizer, range(2))
+    assert first() is None, "the job keeps no tensor alive"
+    protected.state_copies()
+    monkeypatch.setattr(Counting, "setting", 2)
+    _, again = enter(protected, Counting, ResumePoint.in_memory(2, (0,)))
+    assert (again.rank, again.count, again.sums[0].tolist()) == (2, 2, [2, 2])
+    # Code that runs again before the batches leaves no trace.
+    again.rank, again.count, again.late = 5, 9, 1
+    protected.replay.rewind_modules()
+    assert (again.rank, again.count, hasattr(again, "late")) == (2, 2, False)
+
+
+def test_a_helper_that_outlives_the_call_stays_in_the_state():
+    """The survivor finds the changed helper in its set-up, but a new process does not."""
+
+    def make(params):
+        optimizer = Counting(params)
+        optimizer.helper = helper
+        return optimizer
+
+    helper, protected = {"level": 0}, Protected()
+    model, optimizer = enter(protected, make)
+    helper |= {"level": 1, "late": torch.ones(2)}
+    train(protected, model, optimizer, [0])
+    protected.state_copies()
+    train(protected, *enter(protected, make, ResumePoint.in_memory(1, (0,))), [1])
+    protected.state_copies()
+    helper = {"level": 0}
+    enter(protected, make, ResumePoint.in_memory(2, (0,)))
+    assert helper["level"] == 1 and helper["late"].tolist() == [1, 1]
+
+
+class Logbook:
+    def __init__(self):
+        self.lock, self.num_lines = threading.Lock(), 0
+
+
+class WithLeftOut(torch.optim.SGD):
+    def __init__(self, params):
+        super().__init__(params, lr=0.1)
+        self.is_ready, self.ticks = False, itertools.count()
+        self.logbook, self.unused, times = Logbook(), Logbook(), []
+        self.tick = lambda: times.append(1)
+
+    def step(self, closure=None):
+        if not self.is_ready:
+            self.lock, self.group, self.is_ready = threading.Lock(), self.param_groups[0:1], True
+        with self.lock:
+            self.logbook.num_lines += 1
+            self.tick()
+
+
+def test_what_is_not_restored_is_named_once():
+    notes = []
+    protected = Protected(note=notes.append)
+    train(protected, *enter(protected, WithLeftOut), range(3))
+    protected.state_copies()
+    train(protected, *enter(protected, WithLeftOut, ResumePoint.in_memory(3, (0,))), [3])
+    assert [line.partition(", which")[0] for line in notes] == [
+        "a fault does not restore optimizer.lock, optimizer.group, optimizer.is_ready",
+        "a fault does not restore optimizer.ticks, optimizer.logbook, optimizer.tick",
+    ]
+
+
+def test_an_attribute_does_not_become_a_copy_of_a_protected_object():
+    protected, point = Protected(), BEGINNING
+    for step in range(2):
+        (model, optimizer), norms = build(Counting), []
+        objects = {"model": model, "optimizer": optimizer, "norms": norms}
+        protected.protect(objects, resume_point=point, rank=0, world_size=1)
+        optimizer.norms = norms
+        protected.replay.rewind_modules()
+        assert optimizer.norms is norms
+        train(protected, model, optimizer, [step])
+        protected.state_copies()
+        point = ResumePoint.in_memory(1, (0,))
+
+
+def test_a_saved_state_creates_only_objects_of_the_package_of_its_optimizer():
+    known = KnownNames({}, {}, packages_of(kinds.WithHelpers))
+    assert known.class_named(kinds.__name__, "Projector") is kinds.Projector
+    for name in (("subprocess", "Popen"), (kinds.__name__, "OrderedDict"), ("torch", "Tensor")):
+        assert known.class_named(*name) is None
+
+
+def test_an_unknown_object_in_the_state_is_refused():
+    model, optimizer = enter(protected := Protected(), Counting)
+    optimizer.state[model[0].bias]["lock"] = threading.Lock()
+    with pytest.raises(ConfigError, match=r"optimizer.state.model.0.bias.lock \(_thread.lock\)"):
+        protected.commit(1)
+
+
+SHARDED = [kinds.Slow, kinds.Masters, kinds.ScaledAdam, kinds.ByteMomentum]
+
+
+def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
+    """Make two steps on each of several shardings. Return the refusals and the notes."""
+    mesh, found = init_device_mesh("cpu", (2,)), {}
+
+    def sharded(kind, dim):
+        model, _ = build(list)
+        fully_shard(model, mesh=mesh, shard_placement_fn=lambda param: Shard(dim % param.ndim))
+        return model, kind(list(model.parameters()))
+
+    for kind in SHARDED:
+        entries, point, plain, refusals, notes = Entries(rank), BEGINNING, sharded(kind, 0), [], []
+        entries.state.context.note = notes.append
+        for dim in (0, 0, 1, 0):
+            model, optimizer = sharded(kind, dim)
+            objects = {"model": model, "optimizer": optimizer}
+            refusals.append(refusal(lambda: entries.enter((1, 2, 1), point, **objects)))  # noqa: B023
+            for step in () if refusals[-1] else (point.step, point.step + 1):
+                make_step(*plain)
+                train(entries.state, model, optimizer, [step])
+                assert same_bits(model, plain[0]), (kind, step)
+                states = entries.state.live.snapshot(step + 1).states.values()
+                assert {type(local_tensor(tensor)) for tensor in states} == {torch.Tensor}
+            point = entries.leave()
+        found[kind.__name__] = refusals, notes
+    return found
+
+
+def test_with_fsdp2_the_state_follows_another_sharding_or_says_so(tmp_path: Path):
+    found, _ = run_ranks(tmp_path, 2, train_on_meshes)
+    assert found["Slow"] == found["Masters"] == ([""] * 4, [])
+    for refusals, _ in (found["ScaledAdam"], found["ByteMomentum"]):
+        assert "cannot be resharded: continue on the same mesh" in refusals.pop(2)
+        assert refusals == [""] * 3
+    (note,) = found["ByteMomentum"][1]
+    assert note.startswith("optimizer.state.model.0.weight.momentum.codes is not divided like")
+
+
+def count_on_each_rank(rank: int) -> tuple[int, list[str]]:
+    entries, point, notes = Entries(rank), BEGINNING, []
+    entries.state.context.note = notes.append
+    for step in range(2):
+        model, optimizer = build(Counting)
+        entries.enter(None, point, model=model, optimizer=optimizer)
+        optimizer.count += rank
+        train(entries.state, model, optimizer, [step])
+        entries.state.replicas.compare_tensors(has_ddp=True)
+        point = entries.leave()
+    return optimizer.count, notes
+
+
+def test_an_attribute_that_differs_between_the_ranks_makes_shards(tmp_path: Path):
+    (first, notes), (second, _) = run_ranks(tmp_path, 2, count_on_each_rank)
+    assert (first, second) == (2, 4)
+    assert notes[0].startswith("optimizer.count differs between the ranks, so the state of each")

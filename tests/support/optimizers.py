@@ -1,0 +1,221 @@
+"""Small optimizers that keep their state in the ways in which those of other packages do."""
+
+from __future__ import annotations
+
+import enum
+import random
+from collections import OrderedDict, defaultdict
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
+
+
+class OwnFormat(Optimizer):
+    """Has methods that would copy the state, so the job must not call them."""
+
+    def __init__(self, params):
+        super().__init__(params, {"lr": 0.02})
+
+    def state_dict(self):
+        raise AssertionError("state_dict() was called")
+
+    def load_state_dict(self, state):
+        raise AssertionError("load_state_dict() was called")
+
+    def trained(self):
+        return [p for group in self.param_groups for p in group["params"] if p.grad is not None]
+
+
+class Rotating(OwnFormat):
+    """Has tensors in a list, and the result of `qr` is in memory by columns."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param in self.trained():
+            grad, state = param.grad.reshape(len(param), -1), self.state[param]
+            factors = state.setdefault("factors", [torch.eye(len(param)), []])
+            param.sub_((factors[0] @ grad).view_as(param), alpha=0.02)
+            factors[0] = torch.linalg.qr(factors[0] + grad @ grad.T)[0]
+
+
+class Bytes(Tensor):
+    """Keeps its values as bytes with one scale."""
+
+    @staticmethod
+    def __new__(cls, codes, scale, largest):
+        return Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)
+
+    def __init__(self, codes, scale, largest):
+        self.codes, self.scale, self.largest = codes, scale, largest
+
+    def __tensor_flatten__(self):
+        return ["codes", "scale"], [self.largest]
+
+    @staticmethod
+    def __tensor_unflatten__(inner, context, shape, strides):
+        return Bytes(inner["codes"], inner["scale"], *context)
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
+        raise AssertionError(f"{function} was called on the whole tensor")
+
+
+class ByteMomentum(OwnFormat):
+    """Has a subclass of Tensor as its state, which is inside a DTensor if the parameter is one."""
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param in self.trained():
+            grad, state = local_tensor(param.grad), self.state[param]
+            if not state:
+                new = Bytes(torch.zeros_like(grad, dtype=torch.int8), torch.ones(1), 100)
+                state["momentum"] = with_local_tensor(param, new) if is_dtensor(param) else new
+            assert is_dtensor(state["momentum"]) == is_dtensor(param)
+            kept = local_tensor(state["momentum"])
+            momentum = 0.9 * kept.codes * kept.scale + grad
+            kept.scale.copy_(momentum.abs().max() / kept.largest + 1e-12)
+            kept.codes.copy_(momentum / kept.scale)
+            local_tensor(param).sub_(momentum, alpha=0.02)
+
+
+class ScaledAdam(OwnFormat):
+    """Has moments with 16 bits whose scales are in an attribute, master weights, and one count of
+    steps in each group. The count is a tensor that the first step creates."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        self._scales, self._overflow = {}, torch.zeros(1, dtype=torch.int)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            step = group.setdefault("step", torch.zeros(1, dtype=torch.int)).add_(1)
+            for param in (param for param in group["params"] if param.grad is not None):
+                grad, state = local_tensor(param.grad), self.state[param]
+                if not state:
+                    state["master"] = param.detach().double()
+                    self._scales[param] = {}
+                first = self._update(param, "first", grad, 0.1) / (1 - 0.9**step)
+                second = self._update(param, "second", grad.square(), 0.01) / (1 - 0.99**step)
+                local_tensor(state["master"]).sub_(group["lr"] * first / (second.sqrt() + 1e-8))
+                param.copy_(state["master"])
+
+    def _update(self, param, name, value, weight):
+        state, scales = self.state[param], self._scales[param]
+        if name not in state:
+            state[name], scales[name] = torch.zeros_like(param, dtype=torch.half), torch.ones(1)
+        kept, scale = local_tensor(state[name]), scales[name]
+        moment = (kept * scale).lerp(value, weight)
+        kept.copy_(moment / scale.copy_(moment.abs().max() / 1000 + 1e-20))
+        return moment
+
+
+class Slow(OwnFormat):
+    """Drives another optimizer. It does not call torch's constructor, so it runs no hooks."""
+
+    def __init__(self, params):
+        self._optimizer_step_pre_hooks = OrderedDict()
+        self._base = torch.optim.Adam(params, 0.02)
+        self.param_groups, self.defaults = self._base.param_groups, self._base.defaults
+        self.state, self.count = defaultdict(dict), 0
+
+    def zero_grad(self, set_to_none=True):
+        self._base.zero_grad(set_to_none)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self._base.step()
+        self.count += 1
+        for param in self.trained() if self.count % 2 == 0 else ():
+            param.copy_(self.state[param].setdefault("slow", param.clone()).lerp_(param, 0.5))
+
+
+class Side(enum.Enum):
+    LEFT, RIGHT = 1, -1
+
+
+class Projector:
+    def __init__(self, like):
+        self.side, self.sum = Side.LEFT, torch.zeros_like(like)
+
+    def project(self, grad):
+        self.side = Side(-self.side.value)
+        return self.sum.add_(grad, alpha=0.1 * self.side.value) + grad
+
+
+class Warmup:
+    def __init__(self):
+        self.inner = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.inner, 0.9)
+
+    def next(self):
+        self.inner.step()
+        self.scheduler.step()
+        return self.inner.param_groups[0]["lr"]
+
+
+class WithHelpers(OwnFormat):
+    """Has objects in its state and in its attributes, generators, and values by `id`."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        self.warmup, self.random = Warmup(), random.Random(3)
+        self.generator, self.is_first = torch.Generator().manual_seed(4), True
+        self.history = self.same_history = []
+        self.counts, self.transform = {}, torch.tanh
+        self.param_groups[0]["side"] = Side.LEFT
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        self.history.append(self.random.random() + torch.rand(1, generator=self.generator).item())
+        rate = 0.01 * self.warmup.next() * sum(self.same_history[-3:])
+        for param in self.trained():
+            if self.is_first:
+                self.state[param]["projector"] = Projector(param)
+            count = self.counts[id(param)] = self.counts.get(id(param), 0) + 1
+            update = self.state[param]["projector"].project(param.grad)
+            param.sub_(self.transform(update), alpha=rate / count)
+        self.is_first = False
+
+
+class Flat(OwnFormat):
+    """Has flat buffers, from the set-up and from its first step. It uses them and their views."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        self.params = self.param_groups[0]["params"]
+        self.sizes = [param.numel() for param in self.params]
+        self.first, self.scratch = torch.zeros(sum(self.sizes)), torch.full((4,), torch.nan)
+        self.first_views, self.second = self.first.split(self.sizes), None
+        self.weights = [param.detach() for param in self.params]
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        if self.second is None:
+            self.second = torch.ones_like(self.first)
+            for param, view in zip(self.params, self.second.split(self.sizes), strict=True):
+                self.state[param]["second"] = view.view_as(param)
+        grads = torch.cat([param.grad.flatten() for param in self.params])
+        self.first.lerp_(grads, 0.1), self.second.lerp_(grads.square(), 0.1)
+        for param, weight, first in zip(self.params, self.weights, self.first_views, strict=True):
+            weight -= 0.1 * first.view_as(param) / self.state[param]["second"].sqrt()
+
+
+class Masters(OwnFormat):
+    """Lets a private optimizer train copies of the parameters, which are in a list."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        self.masters = [param.detach().double() for param in self.param_groups[0]["params"]]
+        self.inner = torch.optim.Adam(self.masters, 0.02)
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for param, master in zip(self.trained(), self.masters, strict=True):
+            master.grad = param.grad.double()
+        self.inner.step()
+        for param, master in zip(self.trained(), self.masters, strict=True):
+            param.copy_(master)
