@@ -340,6 +340,8 @@ class TrainCall:
         if self.epochs.loaders:
             context.protected.replay.watch_writes()
         else:
+            if not steps.has_loaders:  # the next call of the runtime comes after the next step
+                self.monitors.run_tasks()
             context.injector.reached_loop(step)
         steps.check()
 

@@ -373,7 +373,8 @@ class Job:
 
         Call this method before `protect`. If a fault or a stop interrupts the function, it runs
         again. So the function must be able to write its files twice. Its changes to protected
-        objects take effect when every rank has completed it.
+        objects take effect when every rank has completed it. In a loop without a protected loader,
+        it runs again at the end of `protect`.
 
         Args:
             num_steps: number of steps between two calls.

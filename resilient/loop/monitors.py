@@ -41,7 +41,7 @@ class Monitors:
     def attach(self) -> None:
         """Add the monitors to the steps, after the state was restored."""
         steps = self._steps
-        steps.between_steps += [self._run_tasks, self._compare_small_state]
+        steps.between_steps += [self.run_tasks, self._compare_small_state]
         if every := self._protected.context.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)
             steps.between_steps.append(self._verify_if_due)
@@ -50,7 +50,7 @@ class Monitors:
             steps.between_steps.append(self._copy_before_wrong_step)
             steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
-        steps.after_batches += [self.verify, self._run_tasks]
+        steps.after_batches += [self.verify, self.run_tasks]
 
     def record(self, objects: Mapping[str, Any], stop: Callable[[], None]) -> None:
         """Record each optimizer step, and stop or end the run, if `resilient check` asks for it.
@@ -147,7 +147,7 @@ class Monitors:
                 waits=waits,
             )
 
-    def _run_tasks(self) -> None:
+    def run_tasks(self) -> None:
         """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
         sections, step = self._steps.sections, self._steps.step
         if any(sections.recurring.due(step)):

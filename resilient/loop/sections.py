@@ -106,15 +106,15 @@ class Sections:
         point = generation_context.resume_point
         was_interrupted = context.interrupted_section_step == point.step
         context.interrupted_section_step = -1
-        if point.kind is not ResumeKind.MEMORY or not generation_context.has_peers:
-            return
-        if self.are_repeated:
+        if point.kind is not ResumeKind.MEMORY or self.are_repeated:
             return
         if generation_context.rank not in point.source_ranks:
             was_interrupted |= self._ended_in_section(
                 generation_context.predecessor or context.page
             )
-        interrupted = gather_words([int(was_interrupted)], dist.group.WORLD)
+        interrupted = [[int(was_interrupted)]]
+        if generation_context.has_peers:
+            interrupted = gather_words(interrupted[0], dist.group.WORLD)
         if generation_context.rank == 0 and [1] in interrupted:
             say(interruption_text(point.step, "a fault"))
 

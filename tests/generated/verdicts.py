@@ -60,17 +60,6 @@ OPEN_DEFECTS: dict[str, Callable[[Script], bool]] = {
     "a restore replaces a value in an optimizer, so a view from the set-up is stale": lambda s: (
         s.holder in _IN_OPTIMIZER and MEANS[s.means].is_kept
     ),
-    "one replica alone writes to the tensor state, and a fault gives all the same": lambda s: (
-        s.layout.startswith("DDP")
-        and s.writer >= 0
-        and s.holder in (*_IN_OPTIMIZER, "parameter", "frozen parameter", "Protectable tensor")
-    ),
-    "a single rank gets no line about an interrupted section": lambda s: (
-        s.world_size == 1 and _is_in_section(s)
-    ),
-    "a loop with job.commit() does not repeat an interrupted task": lambda s: (
-        s.place == "job.every" and s.loop == "commit" and _may_interrupt_write(s)
-    ),
 }
 """Defects of the runtime that only a fault shows. Their scripts still run, and count as wrong. A
 test that meets nothing else is an expected failure. Remove a row with its defect."""
