@@ -19,6 +19,7 @@ nav:
       - Convert a script: guide/script.md
       - State and data: guide/state-and-data.md
       - Run a job: guide/running.md
+      - What is restored: guide/restored.md
       - Debug a script: guide/debugging.md
       - Stop, change and continue: guide/starting-again.md
       - Take back a spike: guide/spikes.md
