@@ -206,7 +206,7 @@ class Monitors:
         """Raise Interrupted if the states of the ranks differ, although they are replicas."""
         live = self._protected.live
         if not live.placement.sharding_id:
-            mismatch = verifier.compare(self._steps.step, live.tensors())
+            mismatch = verifier.compare(self._steps.step, live.tensors_to_verify())
             self._steps.leave_with(mismatch and (verifier.script_error(mismatch) or mismatch))
         self._steps.check()
 

@@ -115,11 +115,6 @@ class ToHost:
                 sources = [source for _, source in some]
                 self._pending.append((stream.record_event(), sources))
 
-    @property
-    def is_pending(self) -> bool:
-        """Whether a copy from a device was started since the last call of `wait`."""
-        return bool(self._pending)
-
     def wait_for_copies(self) -> None:
         """Make the current stream of each device wait for the pending copies, so that the sources
         may be modified. This does not block the CPU thread."""

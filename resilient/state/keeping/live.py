@@ -26,6 +26,7 @@ from resilient.state.fingerprint import checksum, digest_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
+from resilient.state.objects.optimizers import undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
 from resilient.state.places.frozen import FrozenParameters
@@ -147,6 +148,15 @@ class LiveState:
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
         return {} if self.committed is None else self.committed.tensors()
+
+    def tensors_to_verify(self) -> Tensors:
+        """Return `tensors` without the attributes of optimizers, which may be scratch memory."""
+        entries = self._entries
+        return {
+            key: tensor
+            for key, tensor in self.tensors().items()
+            if key not in entries or not entries[key].is_attribute
+        }
 
     def keeps(self, tensors: Sequence[Tensor]) -> list[bool]:
         """Return for each tensor whether it shares its storage with the committed tensor state."""
@@ -275,9 +285,8 @@ class LiveState:
             return False
         snapshot, metadata = state.snapshot, state.snapshot.metadata
         large = self.rank_state.large_buffers() | of_rank.tensors
-        value = digest_of(
-            state.watch.digest() + WriteWatch(large).digest() + encode(metadata.fields)
-        )
+        values = encode([metadata.fields, sorted(undivided_values(metadata).items())])
+        value = digest_of(state.watch.digest() + WriteWatch(large).digest() + values)
         record = with_digest(metadata.record, snapshot.step, value)
         snapshot.metadata = structs.replace(metadata, record=record)
         return True

@@ -384,8 +384,9 @@ class MemoryCheckpoints:
         """Return the progress of this rank's shard of the last checkpoint."""
         if self._pending is None or self._role.pair is None:
             return _DONE
-        if self._role.is_sharded:
-            self._wait_copied(self._role.own)
+        copy = self._copies.get(self._role.own)
+        if self._role.is_sharded and copy is not None and not copy.join_unless_slow():
+            return _SENDING
         memory = self._memory
         newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
         if newest is None or newest.turn < self._pending:
@@ -840,6 +841,7 @@ class _Copy:
         self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
         self._to_host = ToHost()
         self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])
+        self._is_from_device = len(self._on_cpu) < len(pairs)
         self._thread = start_thread("resilient-memory-checkpoint", self._run, gate)
 
     def _run(self, gate: CopyGate | None) -> None:
@@ -863,7 +865,7 @@ class _Copy:
         if gate is not None:
             gate.read_host(copies)
         self._is_read.set()
-        if self._to_host.is_pending:
+        if self._is_from_device:
             self._to_host.wait()
             torn |= check.torn(check.copies(), of_cpu=False)
         if torn:
@@ -895,6 +897,13 @@ class _Copy:
     def join(self) -> None:
         self._is_awaited.set()
         self._thread.join()
+
+    def join_unless_slow(self) -> bool:
+        """Return whether the copy has ended. Wait for this, unless the host must read back the
+        state of a device. That takes much longer than the copy itself."""
+        self._is_awaited.set()
+        self._thread.join(0 if self._is_from_device else None)
+        return not self._thread.is_alive()
 
     def stop(self) -> None:
         self._is_stopped = True
