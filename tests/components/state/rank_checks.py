@@ -18,6 +18,7 @@ from torch import nn
 from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
+from resilient.state.keeping.replicas import Replicas
 from resilient.state.keeping.resumption import Resumption
 from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard
@@ -326,6 +327,7 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
     if rank == 0:
         # The other rank will take part in nothing after the transfer.
         Resumption.settle = Restoration.restore_rank = lambda *arguments: None
+        Replicas.check_restored = lambda *arguments: None
         _enter(protected, ResumePoint.in_memory(0, (0,)), rank, world_size)
         return
     model = Net()
