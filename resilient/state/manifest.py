@@ -56,6 +56,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         is_like_parameter: the tensor is divided like this parameter, on every mesh.
         is_attribute: an optimizer has the tensor outside of its `state`.
         is_offloaded: an optimizer has the tensor on the CPU, and its parameter on a device.
+        made_as: for optimizer state that the set-up has made, the key that it had then.
         is_frozen: this is a parameter that is not expected to change; see frozen.py.
         dim_order: the order of the dims in memory, for optimizer state that has an unusual one.
             The result of a sum depends on it. A file always has the contiguous order.
@@ -74,6 +75,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     dim_order: tuple[int, ...] = ()
     is_attribute: bool = False
     is_offloaded: bool = False
+    made_as: str = ""
 
     @property
     def spans(self) -> tuple[tuple[Span, ...], ...]:
@@ -221,6 +223,7 @@ class OptimizerMetadata(Struct, frozen=True):
         state: that of each parameter, by its name.
         other_state: a dict of the state that belongs to no parameter.
         attributes: the state outside of `optimizer.state`, by path; see optimizer_attributes.py.
+        made_as: like `Entry.made_as`, for the containers, arrays and objects in the state, by path.
     """
 
     groups: list[ParameterGroup]
@@ -228,6 +231,7 @@ class OptimizerMetadata(Struct, frozen=True):
     state: dict[str, Node]
     other_state: Node
     attributes: dict[str, Node] = {}
+    made_as: dict[str, str] = {}
 
     @property
     def parameters(self) -> list[str]:

@@ -172,6 +172,7 @@ class Protected:
         self.replicas.plan_comparison(registry, restoration)
         resumption.settle(resume_point)
         self.replicas.check_restored(restoration)
+        self.replicas.probe_optimizers(registry)
         self.poison.begin()
         self._sealing.seal()
         self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)

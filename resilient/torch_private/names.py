@@ -60,8 +60,9 @@ NEEDED: Names = {
     "_storage_Use_Count",
     "torch:_C._functorch": "is_functorch_wrapped_tensor",
     "torch.autograd:Variable._execution_engine": "queue_callback",
-    "torch.utils._python_dispatch:": "is_traceable_wrapper_subclass",
+    "torch.utils._python_dispatch:": "TorchDispatchMode is_traceable_wrapper_subclass",
     "torch.utils._pytree:": "tree_leaves tree_map",
+    "torch:ops.aten.add.Tensor": "_schema",
     "torch/_dynamo/eval_frame": "_orig_mod",
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",

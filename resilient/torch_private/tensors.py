@@ -29,6 +29,17 @@ is_traceable_wrapper_subclass = _python_dispatch.is_traceable_wrapper_subclass
 """Return whether the value is a tensor that consists of other tensors, and can list them."""
 
 
+TorchDispatchMode = _python_dispatch.TorchDispatchMode
+"""The base class of a context that sees each operator."""
+
+
+def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
+    """Return the arguments to which a call of an operator writes."""
+    formal = operator._schema.arguments
+    given = dict(zip((argument.name for argument in formal), args, strict=False)) | kwargs
+    return [given.get(argument.name) for argument in formal if argument.is_write]
+
+
 def has_own_dispatch(tensor: Tensor) -> bool:
     """Return whether the class of a tensor carries out the operations, so that its memory may have
     nothing to do with its values."""
@@ -202,6 +213,12 @@ OPTIMIZER_BOOKKEEPING = frozenset(
 def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     """Return whether the method `step` of the class runs the hooks of an optimizer."""
     return bool(getattr(type(optimizer).step, "hooked", False))
+
+
+def has_state_dict_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether a hook takes part in the `state_dict()` of an optimizer."""
+    tables = "_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks"
+    return any(getattr(optimizer, name, None) for name in tables)
 
 
 def complete_optimizer(optimizer: torch.optim.Optimizer) -> None:

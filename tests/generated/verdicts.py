@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from tests.generated.grammar import MEANS, NAME, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
+from tests.generated.grammar import NAME, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
 
 if TYPE_CHECKING:
     from tests.generated.agent import Observation
@@ -55,12 +55,7 @@ EXCUSES: dict[str, Callable[[Script], bool]] = {
 }
 """The scripts that need not be exact, by the reason."""
 
-_IN_OPTIMIZER = ("momentum", "optimizer state", "parameter group")
-OPEN_DEFECTS: dict[str, Callable[[Script], bool]] = {
-    "a restore replaces a value in an optimizer, so a view from the set-up is stale": lambda s: (
-        s.holder in _IN_OPTIMIZER and MEANS[s.means].is_kept
-    ),
-}
+OPEN_DEFECTS: dict[str, Callable[[Script], bool]] = {}
 """Defects of the runtime that only a fault shows. Their scripts still run, and count as wrong. A
 test that meets nothing else is an expected failure. Remove a row with its defect."""
 

@@ -14,13 +14,17 @@ from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local
 
 
 class OwnFormat(Optimizer):
-    """Has methods that would copy the state, so the job must not call them."""
+    """Has methods that would convert the state, so the job must not use them."""
 
     def __init__(self, params):
         super().__init__(params, {"lr": 0.02})
 
     def state_dict(self):
-        raise AssertionError("state_dict() was called")
+        saved = super().state_dict()
+        for state in saved["state"].values():  # these are the dicts of the optimizer itself
+            tensors = {key: value for key, value in state.items() if isinstance(value, Tensor)}
+            state |= {key: value.double().cpu().mul_(2) for key, value in tensors.items()}
+        return saved | {"count": getattr(self, "count", None)}
 
     def load_state_dict(self, state):
         raise AssertionError("load_state_dict() was called")

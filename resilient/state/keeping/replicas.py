@@ -25,6 +25,7 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.keeping.memory import MemorySaver
+from resilient.state.keeping.optimizer_probe import StateDictProbe
 from resilient.state.manifest import StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.restore import Restoration
@@ -71,9 +72,10 @@ class Replicas:
         self._unused: rank_shards.UnusedStates | None = None
         self._has_named_large = False
         self._said: set[str] = set()
+        self._probes: list[StateDictProbe] = []
 
     def release(self) -> None:
-        self._unused, self.must_compare = None, False
+        self._unused, self.must_compare, self._probes = None, False, []
 
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
         """Compare the ranks in the next step if the restored one had no replicas that could
@@ -145,10 +147,17 @@ class Replicas:
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))
 
+    def probe_optimizers(self, registry: ProtectedObjects) -> None:
+        """Note what `name_left_out` compares with, after the optimizers were restored."""
+        parameters = registry.parameters.values()
+        self._probes = [StateDictProbe(entry, parameters) for entry in registry.optimizers]
+
     def name_left_out(self) -> None:
-        """Say which attributes of the optimizers are not restored."""
-        if self._live.registry is not None:
-            self._say(self._live.registry.take_lines())
+        """Say which state of the optimizers is not restored."""
+        if (registry := self._live.registry) is not None:
+            self._say(registry.take_lines())
+            for probe in self._probes:
+                self._say(probe.look(self._live.num_commits, registry.parameters.values()))
 
     def _say(self, lines: list[str]) -> None:
         """Say each line once. The other ranks run the same script."""

@@ -252,7 +252,7 @@ def _check_groups(optimizer: str, now: OptimizerMetadata, saved: OptimizerMetada
 def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: Layouts) -> None:
     """Give an optimizer its hyperparameters, and the state of the parameters that it has now.
 
-    The tensors are hollow, so only `reshard` may use them.
+    The new tensors are hollow, so only `reshard` may use them.
     """
     _check_groups(optimizer.name, optimizer.state_dict(), saved)
     old_names = {name: old.aliases.get(name, name) for name in optimizer.names}
@@ -261,10 +261,12 @@ def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: La
     def make(parameter: str, name: str, device: str) -> Tensor:
         entry = old.entries[name]
         entry = replace(entry, parameter=parameter or entry.parameter, device=device)
-        name = with_parameter(name, old_names.get(parameter, ""), parameter)
+        old_name = old_names.get(parameter, "")
+        entry = replace(entry, made_as=with_parameter(entry.made_as, old_name, parameter))
+        name = with_parameter(name, old_name, parameter)
         if name not in made:
             made[name] = optimizer.new_tensor(name, entry)
-            if parameter:  # an attribute may have views
+            if parameter and optimizer.made_for(entry) is None:  # else it may have views
                 local_of(made[name]).untyped_storage().resize_(0)
         return made[name]
 

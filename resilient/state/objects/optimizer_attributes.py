@@ -1,9 +1,9 @@
 """Keeps what an optimizer has outside of its `state`: counters, scales, master weights, helpers.
 
 The `state_dict()` of an optimizer could tell this, but it may convert or gather all of the state.
-So the job never calls it, and follows one rule instead. **Each tensor in an attribute is state, and
-so is each other value that has changed since `job.protect`.** A value that has not changed may be
-the number of the rank, so it stays as the set-up has made it.
+So the job does not use it, and follows one rule instead. **Each tensor in an attribute is state,
+and so is each other value that has changed since `job.protect`.** A value that has not changed may
+be the number of the rank, so it stays as the set-up has made it.
 
 The objects that the set-up has made are *anchors*; see values.py. A saved value refers to an anchor
 by its path, and a restore writes into it. So other names for it stay valid, and so do its views.
@@ -21,7 +21,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property
 from itertools import islice
-from operator import is_
+from operator import is_, setitem
 from pathlib import PurePath
 from types import FunctionType
 from typing import Any, NamedTuple
@@ -120,7 +120,7 @@ def _has_attributes(value: Any) -> bool:
     return isinstance(value, Optimizer) or (is_plain_object(value) and not is_closed)
 
 
-def _is_helper(value: Any, optimizer: Optimizer, foreign: Collection[int]) -> bool:
+def is_helper(value: Any, optimizer: Optimizer, foreign: Collection[int]) -> bool:
     """Return whether an object is a part of the optimizer, because it consists of values.
 
     A trainer refers back to the optimizer, and a writer of logs has a file or a thread.
@@ -183,6 +183,44 @@ def _content_of(anchor: Any) -> Mapping[Any, Any]:
     return {_WHOLE: _read_generator(anchor)} if is_generator(anchor) else _items_of(anchor)
 
 
+def _refill(made: Any, new: Any) -> bool:
+    """Give a container, an array or an object the content of another one, if this fits."""
+    if type(made) is not type(new):
+        return False
+    if type(made) is numpy.ndarray:
+        if (made.shape, made.dtype) != (new.shape, new.dtype) or not made.flags.writeable:
+            return False
+    elif not isinstance(made, (list, deque, set)):
+        for key in list(_items_of(made)):
+            _write_item(made, key, _DELETED)
+    for key, value in _content_of(new).items():
+        _write_item(made, key, value)
+    return True
+
+
+def mutables_in(value: Any, path: str, known: KnownNames) -> Iterator[tuple[str, Any, Any, Any]]:
+    """Yield the containers, arrays and objects inside a value of the state, the deepest ones first.
+
+    Each comes after its path, and before its parent and its key there.
+    """
+    for index, (key, part) in enumerate(list(_items_of(value).items())):
+        if type(part) in ATOMS or isinstance(part, Tensor):
+            continue
+        below = f"{path}.{known.label_of(key, index)[0]}"
+        if is_open := _is_container(part) or _has_attributes(part):
+            yield from mutables_in(part, below, known)
+        if (is_open and not isinstance(part, (tuple, frozenset))) or type(part) is numpy.ndarray:
+            yield below, part, value, key
+
+
+def put_back(state: dict[Any, Any], path: str, known: KnownNames, made: Mapping[str, Any]) -> None:
+    """Move the content of a restored state into the objects of the set-up, which are by path."""
+    for below, new, parent, key in mutables_in(state, path, known):
+        if below in made and _refill(made[below], new) and not isinstance(parent, tuple):
+            is_indexed = isinstance(parent, (dict, list, deque))
+            (setitem if is_indexed else object.__setattr__)(parent, key, made[below])
+
+
 class _Item(NamedTuple):
     """A value of an anchor, with results of `ValueReader.plain` as its key and its value."""
 
@@ -242,6 +280,7 @@ class OptimizerAttributes:
         anchors: by path. An object may have several paths.
         paths: the path with which a saved value refers to each anchor, by id.
         filled: the ids of the anchors whose content is saved. The others are only referred to.
+        foreign: the ids in the argument with this name.
         protected: the objects that have names of their own, by id.
         lines: what the user should read. The caller removes them.
 
@@ -254,7 +293,7 @@ class OptimizerAttributes:
     def __init__(
         self, roots: dict[str, Any], known: KnownNames, foreign: Mapping[int, Any]
     ) -> None:
-        self._roots = roots
+        self._roots, self.foreign = roots, frozenset(foreign)
         self.protected = {key: value for key, value in foreign.items() if value is not None}
         self.optimizer = next(iter(roots.values()))
         self.anchors: dict[str, Any] = {}
@@ -295,7 +334,7 @@ class OptimizerAttributes:
         if is_array or is_generator(value) or (isinstance(value, Tensor) and _is_dense(value)):
             self.filled.add(id(value))
             return False
-        if _is_container(value) or _is_helper(value, self.optimizer, foreign):
+        if _is_container(value) or is_helper(value, self.optimizer, foreign):
             self.filled.add(id(value))
             return True
         is_code = callable(value) and not (_has_attributes(value) or isinstance(value, nn.Module))
@@ -565,6 +604,6 @@ def driven_by(optimizer: Optimizer) -> dict[str, Optimizer]:
             groups = getattr(part, "param_groups", ()) if isinstance(part, Optimizer) else ()
             if any(id(param) in own for group in groups for param in group["params"]):
                 found[below] = part
-            elif _is_container(part) or _is_helper(part, optimizer, ()):
+            elif _is_container(part) or is_helper(part, optimizer, ()):
                 todo.append((below, part))
     return found

@@ -1,33 +1,37 @@
 """Gives a torch optimizer the interface `Protectable`.
 
 **The content of an optimizer chooses how it is kept, and never its class.** The job reads its
-groups, its `state` and its attributes, and calls neither `state_dict()` nor `load_state_dict()`.
+groups, its `state` and its attributes, and uses neither `state_dict()` nor `load_state_dict()`.
 These methods may copy, convert or gather the tensors. optimizer_values.py takes the values apart,
-and optimizer_attributes.py says which attributes are state.
+and optimizer_attributes.py says which attributes are state. keeping/optimizer_probe.py names
+the state that only these methods know.
 
 The state tensors are not copied. All other values rarely change between two commits. So
 `state_dict` only checks whether they are still the same objects.
 
-When a rank that has survived a fault restores its state, the new optimizer uses the old state
-tensors. They are copied only if they do not fit.
+**A restore writes into what the set-up has made, if the saved optimizer still had that object.**
+So the views and addresses that the set-up has taken stay valid. For the rest of the state, a rank
+that has survived a fault uses its old tensors. They are copied only if they do not fit.
 """
 
 from __future__ import annotations
 
 import zlib
+from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from operator import is_
 from typing import Any, NamedTuple, NoReturn
 
+import numpy
 import torch
 from msgspec import structs
 from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.encoding import Node, Put, dtype_of, pack, unpack
+from resilient.state.encoding import Node, Put, dtype_of, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
 from resilient.state.manifest import (
     Entry,
@@ -37,8 +41,14 @@ from resilient.state.manifest import (
     Scope,
     entry_of,
 )
+from resilient.state.objects.fills import take_over
 from resilient.state.objects.nested import SEPARATOR
-from resilient.state.objects.optimizer_attributes import OptimizerAttributes, driven_by
+from resilient.state.objects.optimizer_attributes import (
+    OptimizerAttributes,
+    driven_by,
+    mutables_in,
+    put_back,
+)
 from resilient.state.objects.optimizer_values import (
     ContainerWatch,
     GetTensor,
@@ -53,7 +63,7 @@ from resilient.state.objects.optimizer_values import (
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView
 from resilient.state.objects.walk import ATOMS
-from resilient.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
 from resilient.torch_private.tensors import complete_optimizer, is_dtensor, local_tensor
 
 OTHER_ORDER = (
@@ -62,6 +72,7 @@ OTHER_ORDER = (
 )
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes)
+_MUTABLE = (list, dict, set, deque, numpy.ndarray)
 
 
 class _FoundTensors(NamedTuple):
@@ -75,8 +86,8 @@ class _FoundTensors(NamedTuple):
 class ProtectedOptimizer(Protectable):
     """A protected optimizer. Its `tensors` are its state tensors.
 
-    It creates them only in its first step, so a restore cannot write into them. `write_state`
-    gives them to the optimizer instead.
+    It usually creates them only in its first step, so a restore cannot write into them.
+    `write_state` gives them to the optimizer instead.
 
     Attributes:
         keeper: the optimizer that has the state; see `keeper_of`.
@@ -121,6 +132,10 @@ class ProtectedOptimizer(Protectable):
         self._has_views = False
         self._state: dict[str, Node] = {}
         self._other_state: Node = {}
+        # The objects in the state that the set-up has made, by their paths at that time. Each one
+        # is forgotten when the optimizer has dropped it.
+        self._made: dict[str, Any] = {}
+        self._made_as: dict[str, str] = {}
         self._group_values: list[list[Any] | None] = []
         self._group_nodes: list[Node] = []
         self._names_by_group: list[list[str]] = []
@@ -154,7 +169,10 @@ class ProtectedOptimizer(Protectable):
         self._has_own_groups = not any(groups is other.optimizer.param_groups for other in others)
         if before is not None:
             self.attributes, self._in_groups = before.attributes, before._in_groups
+            self._made = before._made
             return
+        self._read_state({})
+        self._made, self._read_from = self._of_state.tensors | self._mutables(), None
         self._read_state_in_groups()
         roots = {self.name: self._holder, f"{self.name}.param_groups": self._in_groups}
         values = (value for group in groups for value in group.values())
@@ -162,6 +180,10 @@ class ProtectedOptimizer(Protectable):
         self.attributes = OptimizerAttributes(
             roots, self._known, {**dict.fromkeys(rates), **foreign}
         )
+
+    def _mutables(self) -> dict[str, Any]:
+        found = mutables_in(self.state, f"{self.name}.state", self._known)
+        return {path: value for path, value, *_ in found}
 
     @property
     def state(self) -> dict[Any, Any]:
@@ -216,7 +238,7 @@ class ProtectedOptimizer(Protectable):
             has_more = len(self._tensors) > len(self._of_state.tensors)
             if has_more and (bases := shared_storages(self._tensors.values())):
                 self._read(bases, with_state=True)
-        nodes = self._state, self._other_state, self._attribute_nodes
+        nodes = self._state, self._other_state, self._attribute_nodes, self._made_as
         return OptimizerMetadata(groups, self._is_regrouped, *nodes)
 
     def _read(self, bases: Mapping[UntypedStorage, Tensor], *, with_state: bool) -> None:
@@ -248,11 +270,19 @@ class ProtectedOptimizer(Protectable):
         reader.watch.add(self.state)
         reader.watch.begin()
         self._of_state, self._state_watch, self._read_from = found, reader.watch, self.state
+        now = self._mutables() if self._made else {}
+        paths = {id(value): path for path, value in self._made.items()}
+        self._made_as = {
+            path: paths[id(value)] for path, value in now.items() if id(value) in paths
+        }
+        kept = {*found.keys, *map(id, now.values())}
+        self._made = {path: value for path, value in self._made.items() if id(value) in kept}
 
     def _put(
         self, found: _FoundTensors, places: Mapping[int, TensorPlace], *, is_attribute: bool
     ) -> Put:
         """Return a function that gives each tensor one key, and adds the tensor to `found`."""
+        paths = {id(value): path for path, value in self._made.items()}
 
         def put(_: str, tensor: Tensor) -> str:
             if id(tensor) not in found.keys:
@@ -262,14 +292,12 @@ class ProtectedOptimizer(Protectable):
                 while key in found.tensors:
                     key += "'"  # {"a": {"b": x}, "a.b": y}
                 found.keys[id(tensor)], found.tensors[key] = key, tensor
+                entry, made_as = self.entries.get(key), paths.get(id(tensor), "")
                 is_known = _is_alike(self._tensors.get(key), tensor)
-                found.entries[key] = (
-                    self.entries[key]
-                    if is_known
-                    else structs.replace(
-                        self._describe(key, tensor, place), is_attribute=is_attribute
-                    )
-                )
+                if entry is None or not is_known or entry.made_as != made_as:
+                    entry = self._describe(key, tensor, place)
+                    entry = structs.replace(entry, is_attribute=is_attribute, made_as=made_as)
+                found.entries[key] = entry
             return found.keys[id(tensor)]
 
         return put
@@ -305,7 +333,8 @@ class ProtectedOptimizer(Protectable):
         kept like attributes.
 
         A tensor with one element is a hyperparameter if the set-up has made it, such as the
-        learning rate of a capturable optimizer. A restore writes its number into that tensor.
+        learning rate of a capturable optimizer. A restore writes its number into that tensor. A
+        container or an array of the set-up is in both results, so that it is restored in place.
         """
         first = self.first_groups[index] if index < len(self.first_groups) else {}
         numbers, state = {}, {}
@@ -318,6 +347,8 @@ class ProtectedOptimizer(Protectable):
                 state[key] = value
             elif key != "params":
                 numbers[key] = value.item() if isinstance(value, Tensor) else value
+                if isinstance(value, _MUTABLE) and value is first.get(key):
+                    state[key] = value
         return numbers, state
 
     def _read_state_in_groups(self) -> None:
@@ -377,6 +408,19 @@ class ProtectedOptimizer(Protectable):
         if metadata.parameters != self.names:
             raise ConfigError(f"{self.name} {OTHER_ORDER}")
 
+    def made_for(self, entry: Entry) -> Tensor | None:
+        """Return the tensor of the set-up into which a saved tensor is written, or None."""
+        made = self._made.get(entry.made_as)
+        if not isinstance(made, Tensor) or (local := local_tensor(made)).layout != torch.strided:
+            return None
+        param = self._known.parameters.get(entry.parameter)
+        if entry.is_like_parameter and param is not None:
+            fits = placement_of(made) == placement_of(param)
+        else:
+            fits = local.shape == entry.local_shape
+        fits &= (local.dtype, local.device.type) == (dtype_of(entry.dtype), entry.device)
+        return made if fits and 0 not in local.stride() else None
+
     def place(self, key: str, entry: Entry, tensor: Tensor | None = None) -> Tensor:
         """Return the local part of a state tensor, on the right device and with the right
         strides.
@@ -387,11 +431,13 @@ class ProtectedOptimizer(Protectable):
 
         Args:
             key: the name of the tensor, see `tensors`.
-            tensor: None: return a tensor with uninitialised memory.
+            tensor: None: return memory for the values, which may be that of `made_for`.
         """
         shape, dtype = entry.local_shape, dtype_of(entry.dtype)
         if tensor is not None:
             shape, dtype = (*tensor.shape,), tensor.dtype
+        elif (made := self.made_for(entry)) is not None and local_tensor(made).shape == shape:
+            return local_of(made)
         param = self._known.parameters.get(entry.parameter)
         device = self._device_for(key, entry, param)
         like = torch.empty(shape, device="meta")
@@ -415,6 +461,8 @@ class ProtectedOptimizer(Protectable):
 
     def new_tensor(self, key: str, entry: Entry) -> Tensor:
         """Return an uninitialised state tensor that fits the current sharding of its parameter."""
+        if (made := self.made_for(entry)) is not None:
+            return made
         if not entry.is_like_parameter or not is_dtensor(self._param_of(entry)):
             return self.place(key, entry)
         return torch.empty_like(self._param_of(entry), dtype=dtype_of(entry.dtype)).detach()
@@ -451,17 +499,22 @@ class ProtectedOptimizer(Protectable):
                 if isinstance(old, Tensor) and isinstance(first.get(key), Tensor):
                     with torch.no_grad():
                         old.fill_(value)
-                else:
+                elif not (isinstance(old, _MUTABLE) and _is_equal(old, value)):
                     group[key] = value
 
     def restore(self, snapshot: StateSnapshot) -> None:
-        """Restore the hyperparameters and the state. The optimizer uses the memory of the tensors
-        in the snapshot itself if it fits."""
+        """Restore the hyperparameters and the state. Apart from `made_for`, the optimizer uses
+        the memory of the tensors in the snapshot itself if it fits."""
+        # An optimizer that outlives the call has its old tensors in the set-up, under any key.
+        in_place = set(map(id, self._made.values()))
 
         def get(parameter: str, key: str, device: str) -> Tensor:
-            if is_dtensor(tensor := snapshot.states[key]):
+            if is_dtensor(tensor := snapshot.states[key]) or id(tensor) in in_place:
                 return tensor
             entry = snapshot.entries[key]
+            if (made := self.made_for(entry)) is not None:
+                take_over(made, tensor)
+                return made
             local = self.place(key, entry, tensor)
             if not entry.is_like_parameter or not is_dtensor(self._param_of(entry)):
                 return local
@@ -492,6 +545,11 @@ class ProtectedOptimizer(Protectable):
         for name, node in metadata.state.items():
             state[self.params[self._indexes[name]]] = builder.build(unpacked(node), name)
         state.update(builder.build(unpacked(metadata.other_state)))
+        made = {
+            path: self._made[old] for path, old in metadata.made_as.items() if old in self._made
+        }
+        if made:
+            put_back(state, f"{self.name}.state", self._known, made)
         self._read_from, self._group_values = None, []
 
 
@@ -621,6 +679,13 @@ def _is_hyperparameter(value: Any) -> bool:
     with suppress(ConfigError):
         pack(value, "", _no_tensor)
         return True
+    return False
+
+
+def _is_equal(one: Any, other: Any) -> bool:
+    """Return whether a value is equal to a hyperparameter."""
+    with suppress(ConfigError):
+        return encode(pack(one, "", _no_tensor)) == encode(pack(other, "", _no_tensor))
     return False
 
 

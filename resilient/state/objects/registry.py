@@ -540,8 +540,8 @@ class ProtectedObjects:
     def memory_for(self, key: str, entry: Entry) -> Tensor:
         """Return the tensor into which a received tensor is written.
 
-        Parameters and buffers are written in place. Optimizer state gets new memory, which
-        `restore` passes to the optimizer.
+        Parameters and buffers are written in place. Optimizer state that the set-up has not made
+        gets new memory, which `restore` passes to the optimizer.
         """
         dtype, shape = dtype_of(entry.dtype), entry.local_shape
         if entry.kind == "parameters" and object_of(key) in self.objects:  # else see `of_some`

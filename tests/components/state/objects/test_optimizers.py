@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import threading
 import weakref
 from pathlib import Path
 
+import numpy
 import pytest
 import torch
 from torch import nn
@@ -101,11 +103,11 @@ def test_no_commit_copies_the_state(kind):
     """The smallest of these states has one byte for each weight. Checksums need a few kilobytes."""
     protected = Protected()
     model, optimizer = enter(protected, kind, width=512 if kind is kinds.Rotating else 16384)
-    train(protected, model, optimizer, range(2))
+    train(protected, model, optimizer, range(3))
     make_step(model, optimizer)
     with NewBytes() as counter:
-        protected.commit(3)
-    states = protected.live.snapshot(3).states.values()
+        protected.commit(4)  # this one also tries `state_dict()`
+    states = protected.live.snapshot(4).states.values()
     assert {type(tensor) for tensor in states} <= {torch.Tensor, nn.Parameter}
     assert counter.num_bytes < sum(tensor.nbytes for tensor in states) / 4
 
@@ -190,6 +192,126 @@ def test_what_is_not_restored_is_named_once():
     ]
 
 
+def with_outside_state(place):
+    """Return a class whose `state_dict()` has a count, which is equal to one that the job keeps."""
+    counts, in_cpp = [0], torch.Generator()
+
+    class Outside(kinds.OwnFormat):
+        total = 0
+
+        def __init__(self, params):
+            super().__init__(params)
+            self.count, self.first = 0, params[0]
+            self.first.total = torch.zeros(3)
+            if place == "hook":
+                self.register_state_dict_post_hook(lambda _, saved: saved | {"total": counts[0]})
+
+        def step(self, closure=None):
+            self.count = counts[0] = Outside.total = self.count + 1
+            self.first.total += 1
+            self.state[self.first]["sum"] = self.first.total + 1
+            in_cpp.manual_seed(self.count)
+
+        def state_dict(self):
+            values = {"closure": counts[0], "class": self.total, "C++": in_cpp}
+            values |= {"parameter": self.first.total.clone(), "nowhere": self.first.detach()}
+            return super().state_dict() | {"total": values[place]}
+
+    if place == "hook":
+        Outside.state_dict = torch.optim.Optimizer.state_dict
+    return Outside
+
+
+@pytest.mark.parametrize("place", ["closure", "class", "parameter", "C++", "hook", "nowhere"])
+def test_state_that_only_state_dict_knows_is_named_at_the_first_commit(place):
+    notes = []
+    model, optimizer = enter(protected := Protected(note=notes.append), with_outside_state(place))
+    train(protected, model, optimizer, [0])
+    line = "the training changes optimizer.state_dict()['total'] outside of the optimizer"
+    expected = [] if place == "nowhere" else [line]
+    assert [note.partition(",")[0] for note in notes] == expected
+    train(protected, model, optimizer, range(1, 4))
+    assert len(notes) == len(expected)
+    assert optimizer.state[optimizer.first]["sum"].tolist() == [5, 5, 5]
+
+
+@pytest.mark.parametrize(
+    ("action", "reason"),
+    [
+        (lambda param: 1 / 0, "raises ZeroDivisionError"),
+        (lambda param: param.data.zero_(), "writes to a tensor"),
+        (lambda param: setattr(param, "data", torch.zeros(1)), "writes to a tensor"),
+        (lambda param: torch.rand(1), "draws random numbers"),
+        (lambda param: [torch.empty(1 << 20) for _ in range(99)], "copies large tensors"),
+        (
+            lambda param: torch.ops._c10d_functional.all_reduce(param, "sum", ""),
+            "uses a collective",
+        ),
+    ],
+)
+def test_the_trial_call_of_state_dict_does_no_harm(action, reason):
+    class Harmful(Counting):
+        def state_dict(self):
+            return action(self.param_groups[0]["params"][0])
+
+        def __del__(self):
+            freed.append(self.count)
+
+    notes, freed, (plain, _) = [], [], build(list)
+    model, optimizer = enter(protected := Protected(note=notes.append), Harmful)
+    train(protected, model, optimizer, range(2))
+    gc.collect(0)
+    assert len(notes) == 1 and f"its trial call {reason}" in notes[0]
+    assert same_bits(model, plain) and not freed
+
+
+class Prepared(torch.optim.Adagrad):
+    """Has its state from the set-up, and writes to it through views. The tensor "last" is the
+    memory of a parameter at first, and each step replaces it."""
+
+    def __init__(self, params):
+        super().__init__(params)
+        state, group = self.state[params[0]], self.param_groups[0]
+        state |= {"array": numpy.zeros(2), "list": [0.0], "last": params[0].detach()}
+        group |= {"array": numpy.zeros(2), "list": [0.0], "tensor": torch.zeros(2)}
+        views = [state["sum"].numpy(), state["array"][:], state["list"], group["array"][:]]
+        views += group["list"], group["tensor"].data
+
+        def write(*_):
+            for view in views:
+                view[0] += 1
+            state["last"] = state["sum"] + 1
+
+        self.register_step_post_hook(write)
+
+    def values(self):
+        group = self.param_groups[0]
+        found = [*self.state[group["params"][0]].values(), *map(group.get, ("array", "list"))]
+        return [torch.as_tensor(value).tolist() for value in (*found, group["tensor"])]
+
+
+def test_views_from_the_set_up_stay_valid(tmp_path):
+    protected, point, old = Protected(checkpoint_directory=str(tmp_path)), BEGINNING, lambda: None
+    for stop in (2, 4, 6, 8):
+        model, optimizer = enter(protected, Prepared, point)
+        gc.collect()
+        assert old() is None, "the job keeps no second copy"
+        protected.replay.rewind_modules()
+        train(protected, model, optimizer, range(point.step, stop))
+        if stop == 4:
+            protected.disk.persist(stop, str(tmp_path))
+            protected = Protected(checkpoint_directory=str(tmp_path))
+            point = ResumePoint(ResumeKind.DISK, stop)
+        else:
+            old = weakref.ref(optimizer.state[model[0].weight]["sum"].untyped_storage())
+            protected.state_copies()
+            point = ResumePoint.in_memory(stop, (0,))
+    plain = build(Prepared)
+    for _ in range(8):
+        make_step(*plain)
+    assert same_bits(model, plain[0]) and optimizer.values() == plain[1].values()
+
+
 def test_an_attribute_does_not_become_a_copy_of_a_protected_object():
     protected, point = Protected(), BEGINNING
     for step in range(2):
@@ -218,7 +340,7 @@ def test_an_unknown_object_in_the_state_is_refused():
         protected.commit(1)
 
 
-SHARDED = [kinds.Slow, kinds.Masters, kinds.ScaledAdam, kinds.ByteMomentum]
+SHARDED = [torch.optim.Adagrad, kinds.Slow, kinds.Masters, kinds.ScaledAdam, kinds.ByteMomentum]
 
 
 def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
@@ -236,11 +358,16 @@ def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
         for dim in (0, 0, 1, 0):
             model, optimizer = sharded(kind, dim)
             objects = {"model": model, "optimizer": optimizer}
+            made = [state["sum"] for state in optimizer.state.values()]  # of Adagrad
             refusals.append(refusal(lambda: entries.enter((1, 2, 1), point, **objects)))  # noqa: B023
             for step in () if refusals[-1] else (point.step, point.step + 1):
                 make_step(*plain)
                 train(entries.state, model, optimizer, [step])
                 assert same_bits(model, plain[0]), (kind, step)
+                assert all(
+                    old is new["sum"]
+                    for old, new in zip(made, optimizer.state.values(), strict=False)
+                )
                 states = entries.state.live.snapshot(step + 1).states.values()
                 assert {type(local_tensor(tensor)) for tensor in states} == {torch.Tensor}
             point = entries.leave()
@@ -250,7 +377,7 @@ def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
 
 def test_with_fsdp2_the_state_follows_another_sharding_or_says_so(tmp_path: Path):
     found, _ = run_ranks(tmp_path, 2, train_on_meshes)
-    assert found["Slow"] == found["Masters"] == ([""] * 4, [])
+    assert found["Adagrad"] == found["Slow"] == found["Masters"] == ([""] * 4, [])
     for refusals, _ in (found["ScaledAdam"], found["ByteMomentum"]):
         assert "cannot be resharded: continue on the same mesh" in refusals.pop(2)
         assert refusals == [""] * 3
