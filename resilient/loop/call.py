@@ -337,13 +337,17 @@ class TrainCall:
             self.anomalies.attach(objects)
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
-        if self.epochs.loaders:
-            context.protected.replay.watch_writes()
-        else:
-            if not steps.has_loaders:  # the next call of the runtime comes after the next step
-                self.monitors.run_tasks()
-            context.injector.reached_loop(step)
+        self._approach_loop(step)
         steps.check()
+
+    def _approach_loop(self, step: int) -> None:
+        """Prepare for the code between `protect` and the first step."""
+        if self.epochs.loaders:
+            self.context.protected.replay.watch_writes()
+            return
+        if not self.steps.has_loaders:  # the next call of the runtime comes after the next step
+            self.monitors.run_tasks()
+        self.context.injector.reached_loop(step)
 
     def _name_back_end(self) -> None:
         """Say what the job trains on. A script with groups of its own has made them by now."""
