@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.generated.grammar import MEANS, Script, draw, text_of
-from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, judge, open_defect_of
+from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, judge
 from tests.support.seeds import SEED
 
 NUM_SEEDS = 1_000_000  # for each value of RESILIENT_SEED
@@ -109,12 +109,6 @@ def summary(reports: Sequence[Report], fields: Iterable[str] = ()) -> str:
             groups.setdefault(str(getattr(report.script, name)), []).append(report)
         lines += [f"{name}={value}: {counts(group)}" for value, group in sorted(groups.items())]
     sources = Counter(report.source for report in reports if report.source)
-    defects = Counter(
-        open_defect_of(report.script) or "no known defect"
-        for report in reports
-        if report.outcome not in RIGHT
-    )
-    lines += [f"{number} wrong: {defect}" for defect, number in defects.most_common()]
     lines.append(f"continued from: {dict(sources.most_common())}")
     lines.append(f"forced races before a fault: {sum(report.num_races for report in reports)}")
     return "\n".join([*lines, counts(reports)])

@@ -22,7 +22,6 @@ from tests.generated.verdicts import (
     RIGHT,
     SILENT,
     judge,
-    open_defect_of,
 )
 from tests.support.forms import gpu_sample, nightly
 from tests.support.waiting import wait_until
@@ -63,18 +62,11 @@ def check(warm: WarmServer, directory: Path, scripts: list[Script], device: str)
     reports = [Report(Script(*script), *rest) for script, *rest in json.loads(path.read_text())]
     assert [report.script for report in reports] == scripts != []
     print(summary(reports))
-    wrong = [report for report in reports if report.outcome not in RIGHT]
-    if new := [report for report in wrong if not open_defect_of(report.script)]:
-        seeds = [report.script.seed for report in new]
-        texts = [describe(report, device) for report in new[:3]]
+    if wrong := [report for report in reports if report.outcome not in RIGHT]:
+        seeds = [report.script.seed for report in wrong]
+        texts = [describe(report, device) for report in wrong[:3]]
         pytest.fail("\n\n".join([f"these seeds go wrong: {seeds}", *texts]), pytrace=False)
     return reports
-
-
-def expect_open_defects(reports: list[Report]) -> None:
-    wrong = [report.script for report in reports if report.outcome not in RIGHT]
-    if wrong:
-        pytest.xfail("; ".join(f"seed {one.seed}: {open_defect_of(one)}" for one in wrong))
 
 
 def drawn(first: int, count: int, device: str) -> list[Script]:
@@ -86,7 +78,6 @@ def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device:
     hard = [script for script in HARD_SCRIPTS if device == "cpu" or "NumPy" not in script.means]
     reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
     assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
-    expect_open_defects(reports)
 
 
 @pytest.mark.any_device
@@ -106,7 +97,6 @@ def test_many_scripts(
     assert {"live", "memory"} <= {report.source for report in reports}
     if count == NUM_IN_CASE:
         assert {"arena", "disk"} <= {report.source for report in reports}
-    expect_open_defects(reports)
 
 
 def test_each_row_of_the_grammar_is_drawn() -> None:

@@ -55,16 +55,6 @@ EXCUSES: dict[str, Callable[[Script], bool]] = {
 }
 """The scripts that need not be exact, by the reason."""
 
-OPEN_DEFECTS: dict[str, Callable[[Script], bool]] = {}
-"""Defects of the runtime that only a fault shows. Their scripts still run, and count as wrong. A
-test that meets nothing else is an expected failure. Remove a row with its defect."""
-
-
-def open_defect_of(script: Script) -> str:
-    """Return the known defect that may explain why this script goes wrong, or ""."""
-    found = (defect for defect, applies in OPEN_DEFECTS.items() if applies(script))
-    return "" if script.fault == "none" else next(found, "")
-
 
 class Verdict(NamedTuple):
     outcome: str
