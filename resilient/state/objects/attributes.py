@@ -6,7 +6,8 @@ stay as the train function has set them. They may depend on the rank, or be too 
 **Each attribute that changes is restored, or is named in a line.** walk.py says which parts count,
 and a `Mark` shows each change of them. Three cases need a line:
 
-* The value cannot be copied, because it is a function or a new module, for example.
+* The value cannot be copied, because it is a function or a new module, for example. Or it belongs
+  to a module, and each commit would take too long for it.
 * The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
   protected object exactly, and never waits for a device. At the rest it only glances. `look`
   compares the rest exactly: when the ranks compare their values, at a checkpoint, and at a fault.
@@ -33,7 +34,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.errors import ConfigError
 from resilient.state.encoding import pack
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
-from resilient.state.objects.marks import Mark, glance_at, is_same
+from resilient.state.objects.marks import GLANCE_COST, Mark, glance_at, is_same
 from resilient.state.objects.plain import (
     MAX_SMALL_BYTES,
     Declared,
@@ -45,6 +46,7 @@ from resilient.state.objects.plain import (
 )
 from resilient.state.objects.values import (
     Converter,
+    charged_size,
     dump,
     is_generator,
     is_plain_object,
@@ -62,6 +64,7 @@ from resilient.state.objects.walk import (
     Ruling,
     attributes_of,
     belongs_to,
+    elements_of,
     has_slots,
     is_constant,
     is_of_platform,
@@ -80,8 +83,12 @@ from resilient.torch_private.tensors import (
     unwrapped,
 )
 
-STEP_COST = 1 << 24
-"""The cost of the marks that each step compares in one protected object; see `marks.MAX_COST`."""
+STEP_COST = 5 << 18
+"""The cost of the marks that each step compares in one protected object; see `marks.MAX_COST`. It
+suffices for one array of `MAX_SMALL_BYTES`."""
+
+MAX_FIRST_COST = 1 << 24
+"""The cost of the largest value whose first content is kept, so that a change can be undone."""
 
 LATE = "a step does not compare all of a large value, or of a tensor on a device"
 """The reason for a change that only `look` has found. The value is copied from then on."""
@@ -163,7 +170,7 @@ class Attributes(Fields):
         self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
         self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
         self._has_committed = False
-        self._num_bytes = 0  # of the values that the current read has accepted
+        self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
 
     # ------------------------------------------------------------ at `job.protect`
 
@@ -185,7 +192,7 @@ class Attributes(Fields):
         self._watch(self._first)
         for watched in self._watched:
             path = self._path_of(watched.holders[0])
-            if watched.mark.cost <= STEP_COST and not watched.mark.blind_spots:
+            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.blind_spots:
                 with suppress(ConfigError):
                     plain = self._converter.to_plain(watched.value, path)
                     self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
@@ -236,7 +243,8 @@ class Attributes(Fields):
             if mark.cost or mark.blind_spots:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))
         cost = 0
-        for watched in sorted(self._watched, key=attrgetter("mark.cost")):
+        costly = [watched for watched in self._watched if watched.mark.cost >= GLANCE_COST]
+        for watched in sorted(costly, key=attrgetter("mark.cost")):
             cost += watched.mark.cost
             if cost > STEP_COST and watched.glance is None:
                 watched.glance = self._glance_at(watched)
@@ -339,7 +347,7 @@ class Attributes(Fields):
     def _restored_values(self) -> dict[_Key, Any]:
         """Return the changed attributes that can be restored, and leave out the others."""
         values, incomplete = {}, set()
-        self._num_bytes = 0
+        self._sizes = {}
         for key, value in self._changed_values().items():
             if type(value) in ATOMS:
                 values[key] = value
@@ -349,6 +357,12 @@ class Attributes(Fields):
                 self._leave_out(key, reason)
             else:
                 values[key] = value
+        total = 0
+        # The largest values go first, so that a growing list does not displace a small tensor.
+        for key in sorted(filter(values.__contains__, self._sizes), key=self._sizes.__getitem__):
+            if (total := total + self._sizes[key]) > MAX_SMALL_BYTES:
+                self._leave_out(key, _TOO_MUCH)
+                del values[key]
         incomplete.update(
             key[0]
             for key in self._left_out
@@ -382,16 +396,24 @@ class Attributes(Fields):
 
         try:
             plain = self._surroundings.converter.to_plain(value, self._field_path_of(key))
-            if reason := self._obstacle_of_size(plain):
-                return reason
+            if self._has_limit(key, value):
+                self._sizes[key] = charged_size(plain)
+                if self._sizes[key] > MAX_SMALL_BYTES:
+                    return _TOO_MUCH
             pack(plain, "", put)
         except ConfigError:
             ruling = self._classifier.classify(value)
             return ruling.reason if ruling.fate is Fate.LEFT_OUT else _UNCOPYABLE
         return _UNCOPYABLE if any(map(self._is_uncopyable, tensors)) else ""
 
-    def _obstacle_of_size(self, plain: Any) -> str:
-        return ""
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        """Return whether an attribute counts against the limit of modules; see `ModuleAttributes`.
+
+        A `LightningModule` is also the training loop of its script. So its public numbers, strings
+        and tensors have no limit, like those of a callback.
+        """
+        is_of_module = isinstance(self.owners[key[0]], nn.Module)
+        return is_of_module and (key[1].startswith("_") or not _has_only_tensors_and_atoms(value))
 
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return not is_readable(tensor) or (tensor.requires_grad and tensor.is_leaf)
@@ -542,6 +564,9 @@ class PlainObject(Attributes):
                 values[key] = value
         return values
 
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        return False
+
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return False
 
@@ -564,7 +589,8 @@ class ModuleAttributes(Attributes):
 
     All attributes with the same name are one field, with the values by submodule. So a field is the
     same for all stages of a pipeline. Attributes are never large fields, because a module that
-    keeps its last activations must not turn the state of each rank into a shard.
+    keeps its last activations must not turn the state of each rank into a shard. So the changed
+    attributes have a limit, which also ends the copies of a list that grows in each step.
 
     Args:
         taken: the ids of modules whose attributes another object keeps.
@@ -653,11 +679,8 @@ class ModuleAttributes(Attributes):
             self._forms = forms
         return super().take_news(is_commit=is_commit)
 
-    def _obstacle_of_size(self, plain: Any) -> str:
-        if (num_bytes := self._num_bytes + num_bytes_in(plain)) > MAX_SMALL_BYTES:
-            return _TOO_MUCH
-        self._num_bytes = num_bytes
-        return ""
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        return True
 
     def _is_uncopyable(self, tensor: Tensor) -> bool:
         return is_dtensor(tensor) or super()._is_uncopyable(tensor)
@@ -710,6 +733,14 @@ def _is_options(kind: type) -> bool:
 def _is_flat(value: Any) -> bool:
     """Return whether a value is an atom or a tuple of atoms, as most settings of modules are."""
     return ATOMS.issuperset(map(type, value if type(value) is tuple else (value,)))
+
+
+def _has_only_tensors_and_atoms(value: Any) -> bool:
+    """Return whether a value consists of these, and of lists, tuples, sets and dicts."""
+    if type(value) not in (list, tuple, set, dict):
+        return type(value) in ATOMS or type(value) is Tensor
+    parts = elements_of(value)
+    return ATOMS.issuperset(map(type, parts)) or all(map(_has_only_tensors_and_atoms, parts))
 
 
 def watch_hooks(modules: Iterable[nn.Module]) -> Callable[[], bool]:

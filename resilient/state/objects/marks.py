@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy
 import torch
+from numpy.lib.stride_tricks import as_strided
 from torch import Tensor, nn
 
 from resilient.state.fingerprint import checksums_of
@@ -55,6 +56,9 @@ MAX_COST = 1 << 30
 of bytes whose checksum takes about as long."""
 
 _ELEMENT_COST, _OBJECT_COST, _ARRAY_COST = 1 << 7, 1 << 12, 1 << 16
+
+GLANCE_COST = _ARRAY_COST
+"""Below this cost, the comparison of a mark is faster than a glance."""
 
 TOO_LARGE = "it is too large to be compared"
 
@@ -102,14 +106,15 @@ class Mark:
         if issubclass(kind, Tensor):
             local = local_tensor(part)
             (self._on_host if local.is_cpu else self._on_device).append(part)
-            self.cost += _ARRAY_COST + local.nbytes
+            self.cost += _ARRAY_COST + without_repeats(local).nbytes
         elif issubclass(kind, numpy.ndarray) and part.dtype == object:
             self._others.append(part)
             self.cost += _OBJECT_COST * part.size
         elif issubclass(kind, (numpy.ndarray, bytearray, *GENERATORS)):
             if not _is_read_only(part):
                 self._on_host.append(part)
-                size = len(part) if kind is bytearray else getattr(part, "nbytes", 0)
+                size = len(part) if kind is bytearray else 0
+                size += without_repeats(part).nbytes if issubclass(kind, numpy.ndarray) else 0
                 self.cost += _ARRAY_COST + size
         else:
             self._add_holder(part)
@@ -210,12 +215,38 @@ def _is_read_only(array: Any) -> bool:
         return False
 
 
+def without_repeats(array: Any) -> Any:
+    """Return a view of an array or a tensor that has each element of its memory at most once.
+
+    A checksum needs contiguous memory. For the result of `expand` or `unfold`, such a copy could be
+    thousands of times as large as the memory that the script has.
+    """
+    if isinstance(array, Tensor):
+        if array.layout is not torch.strided or array.is_contiguous():
+            return array
+        strides = array.stride()
+    else:
+        array = numpy.asarray(array)
+        if array.flags.c_contiguous or any(n < 0 or n % array.itemsize for n in array.strides):
+            return array
+        strides = tuple(stride // array.itemsize for stride in array.strides)
+    shape = [size if stride else 1 for size, stride in zip(array.shape, strides, strict=True)]
+    span = 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+    if span < math.prod(shape):  # the rows overlap
+        shape, strides = [span], (1,)
+    if math.prod(shape) == math.prod(array.shape):
+        return array
+    if isinstance(array, Tensor):
+        return array.detach().as_strided(shape, strides)
+    return as_strided(array, shape, [stride * array.itemsize for stride in strides])
+
+
 def _content_of(value: Any) -> Any:
     """Return a checksum of an array or of a tensor in host memory, or the state of a generator."""
     if isinstance(value, Tensor):
         return value.dtype, value.shape, _checksums([value])
     if isinstance(value, numpy.ndarray):
-        data = numpy.ascontiguousarray(value).reshape(-1)
+        data = numpy.ascontiguousarray(without_repeats(value)).reshape(-1)
         is_plain = not data.dtype.hasobject and data.size
         return value.dtype, value.shape, zlib.crc32(data.view("u1").data if is_plain else b"")
     if isinstance(value, numpy.random.Generator):
@@ -232,7 +263,7 @@ def _content_of(value: Any) -> Any:
 def _checksums(tensors: list[Tensor]) -> dict[str, int]:
     return checksums_of(
         {
-            str(index): local_tensor(tensor).detach().resolve_conj().resolve_neg()
+            str(index): without_repeats(local_tensor(tensor).detach()).resolve_conj().resolve_neg()
             for index, tensor in enumerate(tensors)
             if is_readable(tensor)
         }

@@ -34,7 +34,7 @@ from resilient.imports import is_script_module
 from resilient.state.encoding import decode, encode, node_of_tensor, pack, tensor_of_node, unpack
 from resilient.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
 from resilient.state.objects.marks import MAX_COMPARED
-from resilient.state.objects.walk import ATOMS, GENERATORS, OPAQUE, attributes_of
+from resilient.state.objects.walk import ATOMS, CONTAINERS, GENERATORS, OPAQUE, attributes_of
 from resilient.state.snapshot import on_device
 from resilient.torch_private.tensors import is_dtensor
 
@@ -43,6 +43,9 @@ MAX_DEPTH = 20
 
 MAX_VISITS = 4
 """An anchor enters an object only under so many paths, because a graph has countless ones."""
+
+ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
+"""The sizes in `charged_size`. Python encodes each part by itself, and waits for each tensor."""
 
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
@@ -320,6 +323,25 @@ def num_bytes_in(value: Any, depth: int = 2 * MAX_DEPTH) -> int:
     if not depth or ATOMS.issuperset(map(type, value)):
         return 0
     return sum(num_bytes_in(item, depth - 1) for item in value)
+
+
+def charged_size(plain: Any) -> int:
+    """Return the bytes with which a result of `Converter.to_plain` counts against a limit.
+
+    Many small parts take far longer to encode than one tensor with their bytes, so they count more.
+    """
+    if isinstance(plain, (Tensor, numpy.ndarray)):
+        return max(int(plain.nbytes), MIN_ARRAY_SIZE)
+    if isinstance(plain, (str, bytes, bytearray)):
+        return len(plain)
+    if type(plain) is dict and _KIND in plain:
+        return charged_size(plain.get("value"))
+    if type(plain) not in (*CONTAINERS, OrderedDict, Counter, defaultdict):
+        return 0
+    parts = [*plain, *plain.values()] if isinstance(plain, dict) else plain
+    has_only_numbers = {int, float, bool}.issuperset(map(type, parts))
+    inner = 0 if has_only_numbers else sum(map(charged_size, parts))
+    return CONTAINER_SIZE + ELEMENT_SIZE * len(plain) + inner
 
 
 def is_plain_object(value: Any) -> bool:

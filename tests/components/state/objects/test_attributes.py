@@ -73,7 +73,7 @@ CHANGES = {  # the first value, its change, and how to read it
     "new tensor": (lambda: None, lambda v: torch.ones(2), repr),
     "deep": (lambda: deep([0]), lambda v: bottom(v).append(1) or v, repr),
     "key": (lambda: {"a": 1}, lambda v: v.update(b=v.pop("a")) or v, repr),
-    "long list": (lambda: [0] * 50_000, lambda v: v.__setitem__(7, 1) or v, sum),
+    "long list": (lambda: [0] * 5000, lambda v: v.__setitem__(7, 1) or v, sum),
     "array": (lambda: numpy.zeros(50_000), lambda v: v.put(7, 1) or v, sum),
     ".data": (lambda: torch.zeros(50_000), lambda v: v.data.__setitem__(7, 1) or v, torch.sum),
     "view": (lambda: torch.zeros(50_000), lambda v: v.numpy().put(7, 1) or v, torch.sum),
@@ -178,6 +178,65 @@ def test_a_module_keeps_no_large_attribute():
     assert (new.holder.table, new.holder.cached_length, new.holder.count) == (None, 0, 1)
 
 
+@pytest.mark.parametrize(
+    ("make", "num_kept"),
+    [
+        (lambda: torch.zeros(()), 200),
+        (lambda: 1.5, 15_000),
+        (lambda: "a" * 9999, 100),
+        (list, 3000),
+    ],
+    ids=["tensors", "numbers", "strings", "lists"],
+)
+def test_a_growing_list_in_a_module_is_copied_only_up_to_the_limit(make, num_kept):
+    rank = Rank("module", outputs=[], total=None)
+    rank.holder.outputs += [make() for _ in range(num_kept)]
+    rank.state.commit(1)
+    assert not rank.notes
+    rank.holder.total = torch.zeros(1 << 16)  # only both together are too much
+    rank.state.commit(2)
+    assert rank.named == ["outputs"] and "may have only 1 MiB" in rank.notes[0]
+    assert list(rank.state._objects["x"].read()) == ["total", "(left out)"]
+
+
+def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors():
+    module, notes = nn.Identity(), []
+    state = attached({"model": module, "x": Attributes({"0": module})}, notes=notes)
+    module._batch = [torch.ones(1 << 19)]
+    module.output = types.SimpleNamespace(logits=torch.ones(1 << 19))
+    assert not state.commit(1).tensors
+    assert len(notes) == 1 and "x.0._batch, x.0.output has changed" in notes[0]
+    module.queue, module.losses = torch.ones(1 << 19), [torch.ones(()) for _ in range(300)]
+    assert list(state.commit(2).fields) == ["x.0.queue"] and len(notes) == 1
+    assert len(state._objects["x"].read()["0.losses"]) == 300
+
+
+def test_a_step_reads_about_one_mebibyte_of_constant_arrays(monkeypatch):
+    rank = Rank("module", **{f"table{index}": numpy.zeros(1 << 16) for index in range(8)})
+    read, content_of = [], marks._content_of
+    monkeypatch.setattr(marks, "_content_of", lambda a: read.append(a.nbytes) or content_of(a))
+    rank.state.commit(5)
+    assert sum(read) == 1 << 20
+
+
+REPEATING = {
+    "expand": lambda row: row.expand(1 << 20, -1),
+    "unfold": lambda row: row.unfold(0, 2048, 1),
+    "broadcast": lambda row: numpy.broadcast_to(row.numpy(), (1 << 20, len(row))),
+    "windows": lambda row: numpy.lib.stride_tricks.sliding_window_view(row.numpy(), 2048),
+}
+
+
+@pytest.mark.parametrize("name", REPEATING)
+def test_a_view_that_repeats_its_elements_is_not_expanded(name):
+    view = REPEATING[name](row := torch.zeros(4096))
+    assert marks.without_repeats(view).nbytes == row.nbytes
+    mark = mark_of(view)
+    assert mark.cost < 1 << 17 and not mark.has_changed()
+    row.data[-1] = 1
+    assert mark.has_changed()
+
+
 def test_a_plain_object_may_have_a_helper_but_gets_no_module():
     rank = Rank("plain", writer=types.SimpleNamespace(write=print, num_lines=0))
     rank.holder.writer.num_lines += 1
@@ -240,7 +299,7 @@ def test_a_step_makes_no_call_for_each_submodule():
         sys.setprofile(None)
         return events.count("call")
 
-    assert num_calls(100) == num_calls(2)
+    assert num_calls(400) == num_calls(2)
 
 
 class Base:
