@@ -197,8 +197,7 @@ class FirstValues:
             return ""
         if names and holder.write is not None:
             self.has_set_back |= holder not in self._switches
-            for name in names:
-                holder.write(name, holder.first.get(name, MISSING))
+            holder.set_back(names)
             names = [name for name in holder.changes(holder.first) if name in names]
         return holder.path_of(names[0]) if names else ""
 
@@ -231,7 +230,11 @@ class FirstValues:
     def _read(self, *, with_script: bool) -> _Contents:
         """Return the present content of the holders that can be set back."""
         holders = (*self._switches, *(self._script if with_script else ()))
-        return {holder: holder.read() for holder in holders if holder.write is not None}
+        return {
+            holder: {name: self._script.weak(value) for name, value in holder.read().items()}
+            for holder in holders
+            if holder.write is not None
+        }
 
     # ------------------------------------------------------------ imports
 
@@ -265,7 +268,7 @@ class FirstValues:
             for name, new in holder.changes(old).items():
                 if not is_same(old.get(name, MISSING), holder.first.get(name, MISSING)):
                     self._stuck = holder.path_of(name)  # the call has changed it, too
-                put(holder.first, name, new)
+                put(holder.first, name, self._script.weak(new))
 
     # ------------------------------------------------------------ the modules of the script
 

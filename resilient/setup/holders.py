@@ -18,6 +18,9 @@ Only what can be set back as a whole is set back. The following holders are only
 Mere use changes many objects of libraries, because they have caches and counters. So if such an
 object has a hidden part, it is watched only to the end of the set-up. What the loop changes in it
 is unprotected state, like any other.
+
+**The script can free its large data,** as with `del checkpoint`. So a variable with many bytes in
+arrays and tensors is held only weakly; see `Reference`. What has been freed cannot be set back.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ import queue
 import random
 import sys
 import threading
+import weakref
 import zlib
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -60,6 +64,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.state.fingerprint import checksum
+from resilient.state.objects.marks import without_repeats
 from resilient.state.objects.walk import (
     ATOMS,
     CONTAINERS,
@@ -78,10 +83,14 @@ MAX_OPENED_ITEMS = 1000
 """A container with more objects is data. Only `NUM_SAMPLED` of them are opened, and watched."""
 MAX_READ_BYTES = 512 << 20
 """The size of all arrays that one search reads whole. Of further ones, it reads a sample."""
+MIN_WEAK_BYTES = 4 << 20
+"""The size of the arrays and tensors in a variable from which they are held only weakly."""
 NUM_SAMPLED = 64
 
 MISSING: Any = object()
 """Stands for the value of a name that does not exist."""
+
+_GONE: Any = object()  # stands for a value that the script has freed
 
 Content = dict[str, Any]
 """What a holder holds, by name. The name "" stands for the content as a whole."""
@@ -94,6 +103,43 @@ _TABLES_OF_MODULES = [name for name, part in vars(nn.Module()).items() if isinst
 _OWN_PACKAGES = ("resilient", "resilient_run")
 _MAX_LIBRARY_BYTES = 1 << 16
 _MAX_PATH_CHARS = 200
+_MAX_WEAK_DEPTH = 20
+
+
+class Reference:
+    """Stands for an object of the script. A call returns the object, or None if it is gone."""
+
+    def __init__(self, value: Any) -> None:
+        self._get: Callable[[], Any] = lambda: value
+
+    def __call__(self) -> Any:
+        return self._get()
+
+    def weaken(self, owners: Collection[Holder]) -> bool:
+        """Stop keeping the object alive, and return whether this is possible.
+
+        Python has no weak reference to a list, a tuple or a dict. Such an object is looked up by
+        its id in the holders that have it. A new object may get this id, but it then counts as the
+        first one only if it has the first content, or gets it.
+        """
+        value = self()
+        key, kind = id(value), type(value)
+
+        def look_up() -> Any:
+            for content in (owner.read() for owner in owners):
+                for parts in (tuple(content.values()), content.get("", ())):
+                    with suppress(ValueError):
+                        part = parts[operator.indexOf(map(id, parts), key)]
+                        return part if type(part) is kind else None
+            return None
+
+        try:
+            self._get = weakref.ref(value)
+        except TypeError:
+            if look_up() is None:
+                return False
+            self._get = look_up
+        return True
 
 
 @dataclass(eq=False)
@@ -123,12 +169,49 @@ class Holder:
         values = ((name, now.get(name, MISSING)) for name in {**since, **now})
         return {name: new for name, new in values if not is_same(since.get(name, MISSING), new)}
 
+    def set_back(self, names: Iterable[str]) -> None:
+        """Write the first values of these names, unless they are gone."""
+        values = {name: _strong(self.first.get(name, MISSING)) for name in names}
+        for name, value in values.items():
+            if self.write is not None and value is not _GONE:
+                self.write(name, value)
+
     def path_of(self, name: str) -> str:
         return ".".join(filter(None, (self.path, name)))
 
 
+def _holder_of(
+    path: str,
+    reference: Reference,
+    read: Callable[[Any], Content],
+    write: Callable[[Any, str, Any], object] | None = None,
+) -> Holder:
+    """Return a holder whose functions get an object that may be gone some day."""
+
+    def read_object() -> Content:
+        return {"": (_GONE,)} if (value := reference()) is None else read(value)
+
+    def write_object(name: str, new: Any) -> None:
+        if write is not None and (value := reference()) is not None:
+            write(value, name, new)
+
+    return Holder(path, read_object, write_object if write else None)
+
+
+def _strong(value: Any) -> Any:
+    """Return the inverse of `HolderTable.weak`, or `_GONE`."""
+    if type(value) is Reference:
+        return _GONE if (found := value()) is None else found
+    if type(value) is not tuple or Reference not in map(type, value):
+        return value
+    items = tuple(_strong(item) if type(item) is Reference else item for item in value)
+    return _GONE if any(item is _GONE for item in items) else items
+
+
 def is_same(old: Any, new: Any) -> bool:
     """Return whether two values are one object, equal constants, or tuples of such values."""
+    if type(old) is Reference or type(new) is Reference:
+        return _strong(old) is _strong(new)
     if old is new or type(old) is not type(new):
         return old is new
     if type(old) is tuple:
@@ -151,11 +234,15 @@ class _Opened(NamedTuple):
         kind: "code" for modules, classes and functions. "record" for containers and options, whose
             parts have nothing to do with each other. "data" if the parts are only watched.
             "hidden" if Python cannot see its state. Otherwise "object".
+        num_alike: the number of parts for which each of `parts` stands, if they are a sample.
+        path: that of a container or of an object with attributes.
     """
 
     kind: str
     holders: Collection[Holder] = ()
     parts: Collection[tuple[str, Any]] = ()
+    num_alike: int = 1
+    path: str = ""
 
 
 class HolderTable:
@@ -185,7 +272,8 @@ class HolderTable:
         self._is_script, self._known = is_script, known
         self._function, self._reads_arrays = function, reads_arrays
         self._unread_bytes, self._num_uncopied = MAX_READ_BYTES, MAX_COPIED_ITEMS
-        self._objects: dict[int, Any] = {}  # no other object may get their ids
+        self._objects: dict[int, Reference] = {}  # no other object may get their ids
+        self._weak: set[int] = set()  # but if one of these is gone, the process is replaced
         self._of_libraries: set[int] = set()  # watched only to the end of the set-up
 
     def __iter__(self) -> Iterator[Holder]:
@@ -204,32 +292,75 @@ class HolderTable:
     def add(self, roots: Iterable[tuple[str, Any]]) -> HolderTable:
         """Search from these variables, which are pairs of a path and a value. Returns `self`."""
         roots, found = list(roots), dict[int, _Opened]()
-        todo = deque((path, value, True) for path, value in roots)
+        todo = deque((path, value, True, 0) for path, value in roots)
+        parents: dict[int, int] = {}  # the object in which each one was found first, or 0
         while todo and len(found) < MAX_OBJECTS:
-            path, value, is_variable = todo.popleft()
+            path, value, is_variable, parent = todo.popleft()
             key = id(value)
             if key in self.by_id or key in self._known or is_constant(value):
                 continue
+            self._objects[key], parents[key] = Reference(value), parent
             try:
                 opened = self._open(path[:_MAX_PATH_CHARS], value)
             except Exception:  # an odd object must not end a script that torch would run
                 opened = _Opened("hidden")
             found[key], self.by_id[key] = opened, list(opened.holders)
-            self._objects[key] = value
             if is_variable and _base_of(value) and opened.holders:
                 items = self.by_id[key][0]
                 items.is_collector = items.first == {"": ()}
             has_variables = opened.kind == "code" and not issubclass(type(value), type)
-            todo += [(*part, has_variables) for part in opened.parts]
+            todo += [(*part, has_variables, key) for part in opened.parts]
         self._choose_watched([id(value) for _, value in roots], found)
+        if self._reads_arrays:
+            self._release(self._large_data(found, parents), found, parents)
         return self
+
+    def weak(self, value: Any) -> Any:
+        """Return a value of a `Content` in a form that does not keep large data alive."""
+
+        def replaced(part: Any) -> Any:
+            is_weak = id(part) in self._weak and self._objects[id(part)]() is part
+            return self._objects[id(part)] if is_weak else part
+
+        if (new := replaced(value)) is not value or type(value) is not tuple or not self._weak:
+            return new
+        return value if self._weak.isdisjoint(map(id, value)) else tuple(map(replaced, value))
+
+    def _large_data(self, found: Mapping[int, _Opened], parents: Mapping[int, int]) -> set[int]:
+        """Return the arrays of each large variable, and all objects on the way to them."""
+        sizes = {key: _num_bytes_of(self._objects[key]()) for key in found}
+        owners = _owners_in(found).__getitem__
+        with_arrays = _reached(filter(sizes.get, found), owners)
+        for key in reversed(parents):
+            if (parent := parents[key]) and found[parent].kind != "code":
+                sizes[parent] += sizes[key] * found[parent].num_alike
+        large = _reached([key for key in found if sizes[key] >= MIN_WEAK_BYTES], owners)
+        return _reached(large, lambda key: {id(p) for _, p in found[key].parts} & with_arrays)
+
+    def _release(
+        self, keys: set[int], found: Mapping[int, _Opened], parents: Mapping[int, int]
+    ) -> None:
+        """Hold these objects only weakly, in the table and in the first contents."""
+        depths = {0: 0}
+        for key in filter(keys.__contains__, found):
+            reference, opened, parent = self._objects[key], found[key], parents[key]
+            if (base := _base_of(reference())) is not None:
+                holders = self.by_id[key]
+                if base in (tuple, frozenset):  # another tuple may get its id
+                    holders.insert(0, _holder_of_items(opened.path, reference, base, 1))
+                    holders[0].write = None
+                if opened.kind == "data":
+                    holders[0] = _holder_of_ids(holders[0])
+            depths[key] = depths.get(parent, 0) + 1
+            has_owners = parent and found[parent].kind != "data" and depths[key] < _MAX_WEAK_DEPTH
+            if reference.weaken(tuple(self.by_id[parent]) if has_owners else ()):
+                self._weak.add(key)
+        for holder in (holder for key in found if self._weak for holder in self.by_id[key]):
+            holder.first = {name: self.weak(value) for name, value in holder.first.items()}
 
     def _choose_watched(self, roots: list[int], found: Mapping[int, _Opened]) -> None:
         """Take `write` from the holders that cannot be set back as a whole. The numbers are ids."""
-        owners = defaultdict(list)
-        for key, opened in found.items():
-            for _, part in opened.parts if opened.kind != "code" else ():
-                owners[id(part)].append(key)
+        owners = _owners_in(found)
         hidden = _reached([key for key in found if found[key].kind == "hidden"], owners.__getitem__)
         partly_hidden = {key for key in hidden if found[key].kind == "object"}
         data = {key for key in found if found[key].kind == "data"}
@@ -244,12 +375,12 @@ class HolderTable:
         for key in partly_hidden | behind(partly_hidden | data):
             for holder in self.by_id[key]:
                 holder.write = None
-        modules = {key: type(self._objects[key]).__module__ for key in partly_hidden}
+        modules = {key: type(self._objects[key]()).__module__ for key in partly_hidden}
         of_libraries = {key for key, module in modules.items() if not self._is_script(module)}
         self._of_libraries |= of_libraries | behind(of_libraries)
 
     def _open(self, path: str, value: Any) -> _Opened:
-        kind = type(value)
+        kind, reference = type(value), self._objects[id(value)]
         if kind is Variables:
             return _open_variables(path, value.values)
         if issubclass(kind, (type, ModuleType)):
@@ -259,7 +390,7 @@ class HolderTable:
         if issubclass(kind, (Tensor, numpy.ndarray)):
             return self._open_array(path, value)
         if issubclass(kind, nn.Module):
-            return _Opened("code", [Holder(path, lambda: {"": _structure_of(value)}, None)])
+            return _Opened("code", [_holder_of(path, reference, _structure_of)])
         if issubclass(kind, GENERATORS):
             return _Opened("object", [_holder_of_generator(path, value)])
         is_own = kind.__module__.partition(".")[0] in _OWN_PACKAGES
@@ -271,7 +402,7 @@ class HolderTable:
         length = base.__len__(value) if (base := _base_of(value)) else 0
         is_whole = length <= max(self._num_uncopied, NUM_SAMPLED)
         self._num_uncopied -= length * is_whole
-        return _open_object(path, value, 1 if is_whole else length // NUM_SAMPLED + 1)
+        return _open_object(path, reference, 1 if is_whole else length // NUM_SAMPLED + 1)
 
     def _open_namespace(self, path: str, value: Any) -> _Opened:
         """Open a class, or a module of a library. The modules of the script are roots."""
@@ -313,10 +444,12 @@ class HolderTable:
             is_watched = value.flags.writeable and not isinstance(value, numpy.memmap)
         if not (is_watched and self._reads_arrays):
             return _Opened("code")
-        is_whole = value.nbytes <= self._unread_bytes
-        self._unread_bytes -= value.nbytes * is_whole
+        num_bytes = without_repeats(value).nbytes
+        is_whole = num_bytes <= self._unread_bytes
+        self._unread_bytes -= num_bytes * is_whole
         mark = _mark_of_tensor if isinstance(value, Tensor) else _mark_of_array
-        return _Opened("object", [Holder(path, lambda: {"": mark(value, is_whole)}, None)])
+        holder = _holder_of(path, self._objects[id(value)], lambda now: {"": mark(now, is_whole)})
+        return _Opened("object", [holder])
 
 
 def _first_change(holders: Iterable[Holder]) -> str:
@@ -327,6 +460,15 @@ def _first_change(holders: Iterable[Holder]) -> str:
         except Exception:  # it could be read at first
             return holder.path
     return ""
+
+
+def _owners_in(found: Mapping[int, _Opened]) -> defaultdict[int, list[int]]:
+    """Return for the id of each object those of the objects that have it as a part."""
+    owners = defaultdict(list)
+    for key, opened in found.items():
+        for _, part in opened.parts if opened.kind != "code" else ():
+            owners[id(part)].append(key)
+    return owners
 
 
 def _reached(starts: Iterable[int], neighbours: Callable[[int], Iterable[int]]) -> set[int]:
@@ -376,7 +518,7 @@ def _open_function(path: str, function: FunctionType) -> _Opened:
     cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
     parts = [(f"a default of {path}", value) for value in function.__defaults__ or ()]
     parts += (function.__kwdefaults__ or {}).items()
-    attributes = _holder_of_attributes(path, function)
+    attributes = _holder_of_attributes(path, Reference(function))
     variables = Holder("", lambda: _values_of(cells), lambda name, new: _fill(cells[name], new))
     parts += [*_named(path, attributes.first), *variables.first.items()]
     return _Opened("code", [attributes, variables] if cells else [attributes], parts)
@@ -436,21 +578,24 @@ def _base_of(value: Any) -> Any:
     )
 
 
-def _open_object(path: str, value: Any, step: int) -> _Opened:
+def _open_object(path: str, reference: Reference, step: int) -> _Opened:
     """Open the attributes of an object. Of a container, also open each `step`-th item."""
-    kind, base = type(value), _base_of(value)
+    value = reference()
+    kind, base, num_alike = type(value), _base_of(value), 1
     holders, parts = [], []
     if base is not None:
         if base not in (tuple, frozenset):
-            holders.append(_holder_of_items(path, value, base, step))
+            holders.append(_holder_of_items(path, reference, base, step))
         parts = _objects_in(path, _items_of(value, base, step), issubclass(base, dict), step)
     if is_data := step > 1 or len(parts) > MAX_OPENED_ITEMS:
         parts = parts[:: len(parts) // NUM_SAMPLED or 1]
+        num_alike = base.__len__(value) // (len(parts) or 1)
     if kind not in CONTAINERS:
-        holders.append(_holder_of_attributes(path, value))
+        holders.append(_holder_of_attributes(path, reference))
         parts += [*_named(path, holders[-1].first), (kind.__name__, kind)]
     is_record = issubclass(kind, _RECORDS) or dataclasses.is_dataclass(kind)
-    return _Opened("data" if is_data else "record" if is_record else "object", holders, parts)
+    name = "data" if is_data else "record" if is_record else "object"
+    return _Opened(name, holders, parts, num_alike, path)
 
 
 def _items_of(container: Any, base: Any, step: int) -> tuple[Any, ...]:
@@ -474,14 +619,14 @@ def _objects_in(path: str, items: Any, has_keys: bool, step: int) -> list[tuple[
     return [(f"{path}[{key}]", items[index]) for key, index in zip(shown, indexes, strict=True)]
 
 
-def _holder_of_items(path: str, container: Any, base: Any, step: int) -> Holder:
-    def read() -> Content:
+def _holder_of_items(path: str, reference: Reference, base: Any, step: int) -> Holder:
+    def read(container: Any) -> Content:
         items = _items_of(container, base, step)
         if step > 1:
             return {"": (base.__len__(container), *items)}
         return {"": tuple(sorted(items, key=id)) if base is set else items}  # a set has no order
 
-    def write(name: str, items: tuple[Any, ...]) -> None:
+    def write(container: Any, name: str, items: tuple[Any, ...]) -> None:
         base.clear(container)
         if issubclass(base, dict):
             for key, item in zip(items, items[len(items) // 2 :], strict=False):
@@ -489,11 +634,21 @@ def _holder_of_items(path: str, container: Any, base: Any, step: int) -> Holder:
         else:
             (base.update if base is set else base.extend)(container, items)
 
-    return Holder(path, read, write if step == 1 else None)
+    return _holder_of(path, reference, read, write if step == 1 else None)
 
 
-def _holder_of_attributes(path: str, owner: Any) -> Holder:
-    def write(name: str, value: Any) -> None:
+def _holder_of_ids(items: Holder) -> Holder:
+    """Return a holder that only watches the items of a container, and keeps none of them alive."""
+    read_items = items.read
+
+    def read() -> Content:
+        return {"": tuple(part if type(part) in ATOMS else id(part) for part in read_items()[""])}
+
+    return Holder(items.path, read, None)
+
+
+def _holder_of_attributes(path: str, reference: Reference) -> Holder:
+    def write(owner: Any, name: str, value: Any) -> None:
         slot = next((vars(base)[name] for base in type(owner).__mro__ if name in vars(base)), None)
         if not isinstance(slot, MemberDescriptorType):
             put(object.__getattribute__(owner, "__dict__"), name, value)
@@ -502,15 +657,27 @@ def _holder_of_attributes(path: str, owner: Any) -> Holder:
         else:
             slot.__set__(owner, value)
 
-    return Holder(path, functools.partial(attributes_of, owner), write)
+    return _holder_of(path, reference, attributes_of, write)
 
 
 # ---------------------------------------------------------------- arrays, modules and generators
 
 
+def _num_bytes_of(value: Any) -> int:
+    """Return the memory that the script gets back if it frees an array, a tensor or a module."""
+    kind = type(value)
+    with suppress(Exception):  # a sparse or a lazy tensor has no such size
+        if issubclass(kind, nn.Module):
+            return sum(part.nbytes for part in nn.Module.parameters(value) if not part.is_meta)
+        # torch cannot swap the content of a parameter to which there is a weak reference.
+        if issubclass(kind, (Tensor, numpy.ndarray)):
+            return 0 if issubclass(kind, (nn.Parameter, numpy.memmap)) else int(value.nbytes)
+    return 0
+
+
 def _mark_of_array(array: numpy.ndarray, is_whole: bool) -> tuple[Any, ...]:
-    read = numpy.asarray(array)
-    read = read if is_whole else read.flat[:: array.size // NUM_SAMPLED | 1]
+    read = without_repeats(array)
+    read = read if is_whole else read.flat[:: read.size // NUM_SAMPLED | 1]
     if read.dtype.hasobject:
         return array.shape, zlib.crc32(read.tobytes())
     data = numpy.ascontiguousarray(read).reshape(-1).view(numpy.uint8)
@@ -519,17 +686,17 @@ def _mark_of_array(array: numpy.ndarray, is_whole: bool) -> tuple[Any, ...]:
 
 def _mark_of_tensor(tensor: Tensor, is_whole: bool) -> tuple[Any, ...]:
     if is_whole:
-        return tuple(tensor.shape), tensor.dtype, checksum(tensor)
+        return tuple(tensor.shape), tensor.dtype, checksum(without_repeats(tensor))
     sample = (
         tensor.view(-1)[:: tensor.numel() // NUM_SAMPLED | 1] if tensor.is_contiguous() else None
     )
     return version_of(tensor), None if sample is None else checksum(sample)
 
 
-def _structure_of(module: nn.Module) -> tuple[Any, ...]:
+def _structure_of(module: nn.Module) -> Content:
     """Return the numbers of the children, parameters, buffers and hooks of each submodule."""
     parts = map(vars, nn.Module.modules(module))
-    return tuple(len(part.get(name, ())) for part in parts for name in _TABLES_OF_MODULES)
+    return {"": tuple(len(part.get(name, ())) for part in parts for name in _TABLES_OF_MODULES)}
 
 
 @dataclass(frozen=True)

@@ -146,6 +146,13 @@ SET_BACK = {
         "random.Random(0).shuffle(files); return files[:3]",
     ),
     "an unused generator": ("numbers = (number for number in range(9)); next(numbers)", "return 1"),
+    "large data that stays alive": (
+        "data = {'sizes': [8], 'parts': [(torch.ones(1 << 20), 1), [numpy.ones(3)]]}\n"
+        "first, second = numpy.ones(1 << 20), torch.zeros(1).expand(1 << 20, 1 << 20)",
+        "global first, second; first, second = second, first\n"
+        "data['sizes'][0] *= 2; data['parts'].reverse(); data['new'] = len(data)\n"
+        "return data['sizes'][0], len(data['parts'][0]), data['new'], first.shape",
+    ),
     "a new array": ("scale = numpy.ones(3)", "global scale; scale = scale * 2; return scale.sum()"),
 }
 
@@ -191,6 +198,36 @@ def test_what_cannot_be_set_back_is_named(start: Start, tmp_path: Path, path: st
     process.first.end_set_up({})
     process.call()
     assert process.first.set_back() == path
+
+
+LARGE = {  # the value of `data`, and one of its arrays
+    "array": ("numpy.ones(1 << 20)", "data"),
+    "checkpoint": (
+        "{'state': {i: {'m': torch.ones(1 << 17)} for i in range(9)}}",
+        "data['state'][8]['m']",
+    ),
+    "data set": ("torch.utils.data.TensorDataset(torch.ones(1 << 20))", "data.tensors[0]"),
+    "samples": ("[(numpy.ones(512), 0) for _ in range(2000)]", "data[1][0]"),
+    "module": ("torch.nn.Linear(1024, 1024)", "data.weight"),
+}
+
+
+@pytest.mark.parametrize("name", LARGE)
+@pytest.mark.parametrize("change", ["del data", "build(drop)"])
+def test_the_script_can_free_large_data(start: Start, name: str, change: str) -> None:
+    value, part = LARGE[name]
+    preamble = f"import weakref\ndata = {value}\npart = weakref.ref({part})\n"
+    preamble += "def drop():\n    global data; data = None"
+    process = start(preamble, f"global data; gc.disable(); {change}; return part() is None")
+    assert process.call()
+    assert process.first.set_back() == "data"
+
+
+def test_a_new_tuple_does_not_pass_for_one_that_is_gone(start: Start) -> None:
+    preamble = "a, b = torch.ones(1 << 20), torch.ones(1); pair = a, b"
+    process = start(preamble, "global pair; del pair; pair = b, a")
+    process.call()
+    assert process.first.set_back() == "pair"
 
 
 def test_beyond_the_limits_a_sample_is_watched(
