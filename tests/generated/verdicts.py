@@ -34,7 +34,9 @@ def _is_in_section(script: Script) -> bool:
 EXCUSES: dict[str, Callable[[Script], bool]] = {
     "a checkpoint has no format for this type": lambda s: s.kind in ("Fraction", "bytearray"),
     "an interrupted section does not run again": _is_in_section,
-    "a module copies only small attributes": lambda s: s.holder in _IN_MODULE and s.is_large,
+    "a module copies only small attributes": lambda s: (
+        s.holder in _IN_MODULE and (s.is_large or (s.kind == "list of lists" and s.size > 2048))
+    ),
     "a mesh needs large values in a module": lambda s: (
         s.layout == "FSDP2" and s.is_large and s.holder not in TENSOR_STATE
     ),

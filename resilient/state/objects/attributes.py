@@ -83,9 +83,9 @@ from resilient.torch_private.tensors import (
     unwrapped,
 )
 
-STEP_COST = 5 << 18
-"""The cost of the marks that each step compares in one protected object; see `marks.MAX_COST`. It
-suffices for one array of `MAX_SMALL_BYTES`."""
+STEP_COST, STEP_BYTES = 5 << 20, 5 << 18
+"""The cost of the marks that each step compares in one protected object, and the bytes that it
+reads of their arrays; see `marks.MAX_COST`. The bytes suffice for any array of the small state."""
 
 MAX_FIRST_COST = 1 << 24
 """The cost of the largest value whose first content is kept, so that a change can be undone."""
@@ -242,11 +242,12 @@ class Attributes(Fields):
             mark = Mark(values[keys[0]], self._classifier, self._path_of(keys[0]))
             if mark.cost or mark.blind_spots:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))
-        cost = 0
+        cost = num_bytes = 0
         costly = [watched for watched in self._watched if watched.mark.cost >= GLANCE_COST]
         for watched in sorted(costly, key=attrgetter("mark.cost")):
-            cost += watched.mark.cost
-            if cost > STEP_COST and watched.glance is None:
+            if _fits_in_step(cost + watched.mark.cost, num_bytes + watched.mark.num_bytes):
+                cost, num_bytes = cost + watched.mark.cost, num_bytes + watched.mark.num_bytes
+            elif watched.glance is None:
                 watched.glance = self._glance_at(watched)
         self._join_marks()
 
@@ -724,6 +725,10 @@ class ModuleAttributes(Attributes):
         super().write(values)
 
 
+def _fits_in_step(cost: int, num_bytes: int) -> bool:
+    return cost <= STEP_COST and num_bytes <= STEP_BYTES
+
+
 def _is_options(kind: type) -> bool:
     return (issubclass(kind, (Namespace, SimpleNamespace)) or is_dataclass(kind)) and not has_slots(
         kind
@@ -804,7 +809,7 @@ class ThreadValues:
             if path not in self._first or not is_same(self._first[path][0], value):
                 return True
             mark = self._first[path][1]
-            is_due = is_thorough or mark.cost <= STEP_COST
+            is_due = is_thorough or _fits_in_step(mark.cost, mark.num_bytes)
             return is_due and mark.has_changed(may_wait=is_thorough)
 
         return {k: _IN_THREAD for k, value in self._read_values().items() if has_changed(k, value)}

@@ -68,11 +68,12 @@ class Mark:
 
     Attributes:
         cost: that of a comparison; see `MAX_COST`.
+        num_bytes: the part of the cost that is the content of arrays and tensors.
         blind_spots: the reason for each path whose changes this mark cannot show.
     """
 
     def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
-        self.cost = 0
+        self.cost = self.num_bytes = 0
         self.blind_spots: dict[str, str] = {}
         self._value = value
         self._views: list[Any] = []  # each shows the current elements of a container
@@ -106,7 +107,7 @@ class Mark:
         if issubclass(kind, Tensor):
             local = local_tensor(part)
             (self._on_host if local.is_cpu else self._on_device).append(part)
-            self.cost += _ARRAY_COST + without_repeats(local).nbytes
+            self._charge_array(without_repeats(local).nbytes)
         elif issubclass(kind, numpy.ndarray) and part.dtype == object:
             self._others.append(part)
             self.cost += _OBJECT_COST * part.size
@@ -115,9 +116,13 @@ class Mark:
                 self._on_host.append(part)
                 size = len(part) if kind is bytearray else 0
                 size += without_repeats(part).nbytes if issubclass(kind, numpy.ndarray) else 0
-                self.cost += _ARRAY_COST + size
+                self._charge_array(size)
         else:
             self._add_holder(part)
+
+    def _charge_array(self, num_bytes: int) -> None:
+        self.cost += _ARRAY_COST + num_bytes
+        self.num_bytes += num_bytes
 
     def _add_holder(self, holder: Any) -> None:
         """Add a container, or an object with attributes."""
