@@ -45,7 +45,7 @@ def build(args):
     num_experts = 2 * args.expert if args.expert > 1 else None
     config = TransformerConfig(
         num_layers=2,
-        hidden_size=64,
+        hidden_size=256,
         num_attention_heads=4,
         num_moe_experts=num_experts,
         add_bias_linear=False,

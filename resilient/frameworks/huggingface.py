@@ -121,6 +121,9 @@ class _SumsOfRank(Fields):
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
         self._values = {"loss": 0.0, "operations": 0.0}
+        # The next log gathers this number as a tensor, which must have the same type on all ranks.
+        # A restore writes it only to some of them.
+        trainer.current_flos = float(trainer.current_flos)
 
     def update(self, new_loss: torch.Tensor | float = 0.0) -> None:
         """Take the sums from the trainer. On a GPU, this waits for the device.
@@ -138,7 +141,6 @@ class _SumsOfRank(Fields):
     def write(self, values: dict[str, Any]) -> None:
         self._values = {name: values[name] for name in self._values}
         self._trainer._tr_loss.fill_(values["loss"])
-        # The next log gathers this number as a tensor, which must have the same type on all ranks.
         self._trainer.current_flos = values["operations"]
 
 
