@@ -487,11 +487,17 @@ def _may_be_ahead(state: JobState) -> bool:
 
 
 def _is_same_checkpoint(state: JobState) -> bool:
-    """Return whether the job returns to the same checkpoint as after the last mismatch."""
+    """Return whether the job returns to the same checkpoint as after the last mismatch.
+
+    A generation that only computes a verified step again knows of no earlier mismatch. It has made
+    no progress if the job had already reached its step.
+    """
     assert state.plan is not None
     resumed = state.plan.resume_point
-    if state.mismatch is None or resumed.mismatch is None:
+    if state.mismatch is None:
         return False
+    if resumed.mismatch is None:
+        return resumed.step < state.mismatch.step <= state.generation.reached_step
     return state.mismatch.verified_step <= resumed.step
 
 
