@@ -123,7 +123,7 @@ class _SumsOfRank(Fields):
         self._values = {"loss": 0.0, "operations": 0.0}
         # The next log gathers this number as a tensor, which must have the same type on all ranks.
         # A restore writes it only to some of them.
-        trainer.current_flos = float(trainer.current_flos)
+        self._trainer.current_flos = float(trainer.current_flos)
 
     def update(self, new_loss: torch.Tensor | float = 0.0) -> None:
         """Take the sums from the trainer. On a GPU, this waits for the device.
