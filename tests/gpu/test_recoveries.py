@@ -234,7 +234,7 @@ def test_recoveries_take_no_more_memory_and_compile_nothing(launch, unbroken, ar
 @only_emulated
 @pytest.mark.slow
 @pytest.mark.parametrize("has_batch_norm", [False, True])
-def test_a_healthy_step_waits_once_and_copies_only_buffers(launch, emulated_gpus, has_batch_norm):
+def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, has_batch_norm):
     """The difference between a long and a short run is what the further steps have cost.
 
     Both runs end in the third epoch, because the first and the last step of an epoch cost more.
@@ -250,8 +250,9 @@ def test_a_healthy_step_waits_once_and_copies_only_buffers(launch, emulated_gpus
         totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
     per_step = [(long - short) / (2 * 7) for short, long in zip(*totals, strict=True)]
     num_copies = 2  # the script copies the inputs and the targets
-    num_reads = 4 * has_batch_norm  # of 48 means or variances, before the vote and at the commit
-    assert per_step == [num_copies + 1 + num_reads, num_reads * 48 * 4]
+    num_records = 2 * has_batch_norm  # each reads 48 means, 48 variances and a counter
+    assert per_step[0] == num_copies + 2 + 3 * num_records  # the vote and the digest wait, too
+    assert 0 < per_step[1] - num_records * (2 * 48 * 4 + 8) < 16 << 10  # the digest
 
 
 # ---------------------------------------------------------------- threads and graphs of a script

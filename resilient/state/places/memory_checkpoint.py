@@ -851,6 +851,7 @@ class _Copy:
             self._done(str(error) or type(error).__name__, self._was_torn)
         finally:
             self._on_cpu = []  # an optimizer may replace its tensors, whose memory is then free
+            del self._check  # its checksums take memory on the device
             self._is_read.set()
 
     def _copy_and_check(self, gate: CopyGate | None) -> str:
