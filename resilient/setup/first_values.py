@@ -41,7 +41,7 @@ _Contents = dict[Holder, Content]
 
 
 class _Change(NamedTuple):
-    """One change that a factory has made."""
+    """A change that a factory has made."""
 
     holder: Holder
     name: str
@@ -57,7 +57,7 @@ class _Change(NamedTuple):
 
 
 class Effects(NamedTuple):
-    """What a factory of `job.build` has done.
+    """The effects of a factory of `job.build`.
 
     Attributes:
         writes: its changes to the first values.

@@ -93,7 +93,7 @@ MISSING: Any = object()
 _GONE: Any = object()  # stands for a value that the script has freed
 
 Content = dict[str, Any]
-"""What a holder holds, by name. The name "" stands for the content as a whole."""
+"""The values of a holder, by name. The name "" stands for the content as a whole."""
 
 _RECORDS = (*CONTAINERS, argparse.Namespace, SimpleNamespace)
 _TRANSPARENT = (object, *CONTAINERS, OrderedDict, defaultdict, SimpleNamespace)
@@ -227,7 +227,7 @@ class Variables(NamedTuple):
 
 
 class _Opened(NamedTuple):
-    """What an object consists of.
+    """The holders and the parts of an object.
 
     Attributes:
         parts: the objects in it, by path.

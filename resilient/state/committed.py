@@ -97,7 +97,7 @@ class CommittedState:
 
 
 class KnownWrites(Replicated):
-    """Where the script was seen to write to the tensor state, besides its optimizers.
+    """The known writes of the script to the tensor state, besides those of its optimizers.
 
     This is a protected object, so that a new process knows it, too. What was learned once is never
     forgotten, not even if the job returns to an older step.

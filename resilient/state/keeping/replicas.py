@@ -38,7 +38,7 @@ from resilient.state.snapshot import StateSnapshot
 
 
 class _DigestReport(NamedTuple):
-    """What a rank tells the others after a restore.
+    """The report that a rank sends to the other ranks after a restore.
 
     Attributes:
         is_live: its state has not come from a checkpoint.

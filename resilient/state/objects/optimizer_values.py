@@ -136,7 +136,7 @@ class TensorPlace(NamedTuple):
 
 
 class ValueReader:
-    """One pass over values of an optimizer.
+    """A pass over the values of an optimizer.
 
     Attributes:
         places: of the tensors in the results, by id.

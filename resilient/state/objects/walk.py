@@ -123,7 +123,7 @@ def is_value(value: Any, max_bytes: float = math.inf) -> bool:
 
 
 class Fate(Enum):
-    """What a fault does to a part of a protected object."""
+    """The effect of a fault on a part of a protected object."""
 
     REFERENCE = "by reference"
     """The part is restored in another way, so only the reference to it is kept."""
