@@ -232,7 +232,7 @@ class Recorder:
                 rulings[name] = Ruling(Fate.COPIED, "its state_dict() decides")
                 if isinstance(value, Protectable) and value.tensors():
                     rulings[f"{name}.tensors()"] = _KEPT
-        rows = [(path, fate.value, reason) for path, (fate, reason) in rulings.items()]
+        rows = [(path, ruling.fate.value, ruling.reason) for path, ruling in rulings.items()]
         with open(os.path.join(os.path.dirname(self._path), PATHS), "wb") as file:
             file.write(msgspec.json.encode(rows))
 

@@ -28,16 +28,15 @@ from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.walk import (
     ATOMS,
     CONTAINERS,
-    COPIED,
     GENERATORS,
     OPAQUE,
-    UNPROTECTED,
     UNREADABLE,
     Classifier,
     attributes_of,
     elements_of,
     is_constant,
     is_readable,
+    variables_of,
     walk,
 )
 from resilient.torch_private.tensors import local_tensor, version_of
@@ -83,7 +82,7 @@ class Mark:
         for place, part, ruling in walk(path, value, classifier.classify):
             if ruling == UNREADABLE:
                 self.blind_spots[place] = ruling.reason
-            elif ruling in (COPIED, UNPROTECTED) and not is_constant(part):
+            elif ruling.is_entered and not is_constant(part):
                 self._add(part)
             if self.cost > MAX_COST:
                 self.blind_spots = {path: TOO_LARGE}
@@ -131,7 +130,7 @@ class Mark:
         self.cost += _ELEMENT_COST * (base.__len__(holder) if base else 0)
         if self.cost > MAX_COST:
             return
-        parts = [*elements_of(holder), *attributes_of(holder).values()]
+        parts = [*elements_of(holder), *variables_of(holder).values()]
         num_atoms = sum(map(ATOMS.__contains__, map(type, parts)))
         self.cost += _OBJECT_COST * (len(parts) - num_atoms) + _ELEMENT_COST
         if base is dict:
@@ -155,7 +154,7 @@ class Mark:
     def _read_elements(self) -> list[Any]:
         views = self._views.copy()
         for other in self._others:
-            attributes = attributes_of(other)
+            attributes = variables_of(other)
             views += attributes, attributes.values(), elements_of(other)
         return [*map(len, views), *chain.from_iterable(views)]
 

@@ -136,14 +136,21 @@ class Fate(Enum):
 
 
 class Ruling(NamedTuple):
-    """The fate of a part, and the reason in words that can follow "because"."""
+    """The fate of a part, and the reason in words that can follow "because".
+
+    Attributes:
+        is_entered: the walk goes on into the part, and a `Mark` shows its changes.
+    """
 
     fate: Fate
     reason: str = ""
+    is_entered: bool = False
 
 
-COPIED = Ruling(Fate.COPIED)
-UNPROTECTED = Ruling(Fate.LEFT_OUT, "it is a module or an optimizer that is not protected")
+COPIED = Ruling(Fate.COPIED, is_entered=True)
+UNPROTECTED = Ruling(
+    Fate.LEFT_OUT, "it is a module or an optimizer that is not protected", is_entered=True
+)
 UNREADABLE = Ruling(Fate.LEFT_OUT, "its content cannot be read")
 IS_CODE = Ruling(Fate.LEFT_OUT, "it is code")
 IS_LOADER = Ruling(Fate.LEFT_OUT, "it is a loader that is not protected")
@@ -269,26 +276,25 @@ def walk(
     """Yield an object and each part inside it once, with its shortest path and its ruling.
 
     Parts with a type of `ATOMS` are not yielded, because their container stands for them. The walk
-    enters the parts that are copied, and the modules and optimizers that nobody protects. It enters
-    a part only when the next one is asked for, so a caller can stop before a huge container.
+    enters a part only when the next one is asked for, so a caller can stop before a huge container.
     """
     todo, seen = deque([(path, value)]), {id(value)}
     while todo:
         path, value = todo.popleft()
         yield path, value, (ruling := classify(value))
-        if ruling in (COPIED, UNPROTECTED):
-            for key, part in _parts_in(value):
+        if ruling.is_entered:
+            for key, part in parts_in(value):
                 if type(part) not in ATOMS and id(part) not in seen:
                     seen.add(id(part))
                     todo.append((f"{path}.{key}", part))
 
 
-def _parts_in(value: Any) -> Iterable[tuple[str | int, Any]]:
-    """Return the elements and the attributes of an object, each after its key."""
+def parts_in(value: Any) -> Iterable[tuple[str | int, Any]]:
+    """Return the elements and the variables of an object, each after its key."""
     kind = type(value)
     if is_constant(value) or issubclass(kind, (Tensor, *GENERATORS)):
         return ()
-    found: list[tuple[str | int, Any]] = [*attributes_of(value).items()]
+    found: list[tuple[str | int, Any]] = [*variables_of(value).items()]
     if ATOMS.issuperset(map(type, elements := elements_of(value))):
         return found
     if issubclass(kind, dict):  # the text of another key may name an address
@@ -322,6 +328,27 @@ def attributes_of(value: Any) -> dict[str, Any]:
                 if isinstance(slot, MemberDescriptorType):
                     with suppress(AttributeError):  # the slot is empty
                         found[name] = slot.__get__(value)
+    return found
+
+
+def variables_of(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object, and the values that code carries with it.
+
+    These are the closure and the defaults of a function, the object of a method, and the arguments
+    of a partial. Of a class or a module, the names that Python adds are left out.
+    """
+    kind, found = type(value), attributes_of(value)
+    if kind is FunctionType:
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                found[name] = cell.cell_contents
+        return found | {"__defaults__": value.__defaults__, "__kwdefaults__": value.__kwdefaults__}
+    if kind is MethodType:
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if issubclass(kind, functools.partial):
+        return found | {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if issubclass(kind, (type, ModuleType)):
+        return {name: part for name, part in found.items() if not str(name).startswith("__")}
     return found
 
 
