@@ -148,8 +148,9 @@ class Sections:
             others = f" and {len(behind) - 1} more" if behind[1:] else ""
             say(
                 f"the fault came after the backward pass of step {point.step - 1}, so rank "
-                f"{behind[0]}{others} did not run the rest of this step. The model is correct. If "
-                "such code must run, pass it to job.every()"
+                f"{behind[0]}{others} did not run the rest of this step. It has the parameters and "
+                "the optimizer state of another rank, which lack what it alone wrote to them in "
+                "this step. If such code must run, pass it to job.every()"
             )
 
     def _ended_in_section(self, page: Page) -> bool:

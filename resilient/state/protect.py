@@ -156,7 +156,12 @@ class Protected:
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
         self.rank_state.attach(
-            modules | registry.of_rank, registry.replicated(), rank, place.mesh, generation
+            modules | registry.of_rank,
+            registry.replicated(),
+            rank,
+            place.mesh,
+            generation,
+            registry.objects,
         )
         options = self.context.own_options(copy_every, needs_first_weights)
         resumption = self._resumption

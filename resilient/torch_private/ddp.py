@@ -131,6 +131,11 @@ def end_generation() -> None:
         )
 
 
+def modules() -> list[DistributedDataParallel]:
+    """Return the DDP modules of this generation that exchange gradients."""
+    return list(_with_reducer)
+
+
 def comm_hook_states() -> list[Any]:
     """Return the states that the script has given to `register_comm_hook` in this generation."""
     return [state for module in _with_reducer for _, state in getattr(module, "_comm_hooks", ())]

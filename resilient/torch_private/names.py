@@ -52,7 +52,7 @@ NEEDED: Names = {
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
     # tensors.py, and `plain_storage` of interception.py
     "torch:": "_assert_async _disable_dynamo",
-    "torch:Tensor": "_lazy_clone _version",
+    "torch:Tensor": "_backward_hooks _lazy_clone _post_accumulate_grad_hooks _version",
     "torch:UntypedStorage": "_cdata",
     "torch:_C": "DisableTorchFunction _current_autograd_node "
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
@@ -71,10 +71,11 @@ NEEDED: Names = {
     "torch/distributed/tensor/_random": "_rng_tracker",
     "torch/distributed/tensor/placement_types": "_StridedShard",
     "torch/nn/modules/module": "_buffers _modules _non_persistent_buffers_set _parameters "
-    "_forward_hooks _forward_pre_hooks",
+    "_backward_pre_hooks _forward_hooks _forward_pre_hooks _global_forward_hooks "
+    "_global_forward_pre_hooks",
     "torch/nn/modules/rnn": "_flat_weight_refs _flat_weights",
     "torch/nn/utils/prune": "_tensor_name",
-    "torch/jit/_script": "_c",
+    "torch/jit/_script": "_c _concrete_type",
     "torch/optim/optimizer": "_optimizer_load_state_dict_post_hooks "
     "_optimizer_load_state_dict_pre_hooks _optimizer_state_dict_post_hooks "
     "_optimizer_state_dict_pre_hooks _optimizer_step_post_hooks _optimizer_step_pre_hooks "

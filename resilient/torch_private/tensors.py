@@ -178,6 +178,31 @@ def forward_hooks(module: nn.Module) -> tuple[dict[int, Any], dict[int, Any]]:
     return module._forward_pre_hooks, module._forward_hooks
 
 
+def hook_tables(owner: nn.Module | torch.optim.Optimizer) -> list[dict[int, Any]]:
+    """Return the dictionaries with the hooks of a module or an optimizer that a step runs."""
+    names = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
+    return [vars(owner)[name] for name in (*names, *_HOOK_TABLES[:2]) if name in vars(owner)]
+
+
+def global_hooks() -> tuple[dict[int, Any], ...]:
+    """Return the dictionaries with the hooks that run around the forward of every module."""
+    return nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks
+
+
+tensor_hooks = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
+"""Return the two dictionaries with the hooks of a tensor. Each is None before its first hook."""
+
+
+def scripted_names(module: Any) -> list[str]:
+    """Return the attributes that a module of TorchScript keeps in C++, besides its tensors."""
+    if not isinstance(module, torch.jit.RecursiveScriptModule):
+        return []
+    names = vars(module)["_concrete_type"].get_attributes()
+    return [
+        name for name in names if name not in module._parameters and name not in module._buffers
+    ]
+
+
 def derived_attributes(module: nn.Module) -> list[str]:
     """Return the attributes that torch derives from the parameters of a module by itself."""
     names = ["_flat_weights", "_flat_weight_refs"] if isinstance(module, nn.RNNBase) else []

@@ -9,9 +9,10 @@ and a `Mark` shows each change of them. Three cases need a line:
 * The value cannot be copied, because it is a function or a new module, for example. Or it belongs
   to a module, and each commit would take too long for it.
 * The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
-  protected object exactly, and never waits for a device. At the rest it only glances. `look`
-  compares the rest exactly: when the ranks compare their values, at a checkpoint, and at a fault.
-* No mark can show a change, as with an iterator. Each restore names such a *blind spot*.
+  protected object exactly. At the rest it only glances. `look` compares the rest exactly: when the
+  ranks compare their values, at a checkpoint, and at a fault.
+* No mark can show a change, as with an iterator, or the process has died before it could `look`. A
+  restore names such a *blind spot*.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import Any
 
 import numpy
 from torch import Tensor, nn
+from torch.jit import RecursiveScriptModule
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
@@ -70,8 +72,8 @@ from resilient.state.objects.walk import (
     is_of_platform,
     is_of_process,
     is_readable,
+    is_value,
     names_of_framework,
-    script_values_in,
     walk,
 )
 from resilient.torch_private.tensors import (
@@ -79,8 +81,8 @@ from resilient.torch_private.tensors import (
     forward_hooks,
     is_dtensor,
     parameters_in,
+    scripted_names,
     submodules,
-    unwrapped,
 )
 
 STEP_COST, STEP_BYTES = 5 << 20, 5 << 18
@@ -90,7 +92,7 @@ reads of their arrays; see `marks.MAX_COST`. The bytes suffice for any array of 
 MAX_FIRST_COST = 1 << 24
 """The cost of the largest value whose first content is kept, so that a change can be undone."""
 
-LATE = "a step does not compare all of a large value, or of a tensor on a device"
+LATE = "a step does not compare all of a large value"
 """The reason for a change that only `look` has found. The value is copied from then on."""
 
 OTHER_FORM = "the set-up gives this parameter another shape or type"
@@ -100,13 +102,13 @@ _LARGE = "it is large, and has not changed"
 _UNCOPYABLE = "a new process could not create its value"
 _TOO_MUCH = f"the changed attributes of a module may have only {MAX_SMALL_BYTES >> 20} MiB"
 _DESCRIBES = "it may describe another attribute or a hook that is not restored"
-_IN_THREAD = "a thread or a Fabric may use it at any time"
+_UNSEEN = "it is too large for each step to compare it"
 _OTHER_CLASS = "the set-up creates a submodule of another class there"
 
 _LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
 _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that does not exist
 
-_MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
+MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
 _OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
 
@@ -145,92 +147,42 @@ class _Mutable:
     glance: Any = None
 
 
-class Attributes(Fields):
-    """The attributes of some objects that have changed since they were protected.
-
-    An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
-    one field. If it cannot be restored, one line names it, and the job goes on.
+class AttributeWatch:
+    """Finds the attributes of some objects that are not as the set-up has made them.
 
     Args:
         owners: the objects, by names that are the same in each call of the train function.
-        frameworks: the packages whose state the adapter restores itself. Their objects are left
-            alone, and so are the attributes that their classes assign.
     """
 
-    def __init__(self, owners: Mapping[str, Any], frameworks: Iterable[str] = ()) -> None:
+    def __init__(self, owners: Mapping[str, Any]) -> None:
         self.owners = dict(owners)
-        self._frameworks = (*FRAMEWORKS, *frameworks)
-        self._options: dict[str, Any] = {}  # see `_find_options`
+        self._name, self._classifier = "", Classifier()
+        # Only the dictionaries of `vars` stay current, so each step calls any other function again.
+        self._read: Callable[[Any], dict[str, Any]] = vars
+        self._ignored: dict[str, frozenset[str]] = {}  # the names that others look after, by owner
         self._first: dict[_Key, Any] = {}
-        self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
         self._changed: set[_Key] = set()
-        self._left_out: dict[_Key, str] = {}  # with the reason
-        self._news: dict[str, str] = {}  # see `take_news`
         self._watched: list[_Mutable] = []
         self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
-        self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
-        self._has_committed = False
-        self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
+        self._code: dict[int, tuple[str, Any]] = {}
 
-    # ------------------------------------------------------------ at `job.protect`
-
-    def begin(self, name: str, surroundings: Surroundings) -> None:
-        """Take the current values as the first ones. `name` is that of the protected object."""
-        self._name, self._surroundings = name, surroundings
-        self._classifier = surroundings.classifier.variant(self.owners.values(), self._frameworks)
-        self._follow_owners()
-        if options := self._find_options():
-            self._options, self._classifier = options, self._classifier.variant(options.values())
-            self._follow_owners()
-        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
-        known = (*FRAMEWORKS, *self._frameworks, *_MODELS)
-        for kind in {base for owner in self.owners.values() for base in type(owner).__mro__}:
-            if not is_of_platform(kind) and not belongs_to(kind, known):
-                surroundings.converter.packages.add(kind.__module__.partition(".")[0])
+    def _begin_watch(self) -> None:
+        """Take the current values as the first ones."""
         self._first = self._find_all()
-        self._converter.set_anchor("first", ((self._path_of(k), v) for k, v in self._mutable()))
         self._watch(self._first)
-        for watched in self._watched:
-            path = self._path_of(watched.holders[0])
-            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.blind_spots:
-                with suppress(ConfigError):
-                    plain = self._converter.to_plain(watched.value, path)
-                    self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
         self._list_attributes()
 
-    def _find_options(self) -> dict[str, Any]:
-        """Return the namespaces and the dataclasses in the attributes, by path.
-
-        They become owners, so that only their changed attributes return. A copy of the whole object
-        would undo the options with which a user starts the job again.
-        """
-        found: dict[int, tuple[str, Any]] = {}
-        for key, value in self._find_all().items():
-            if type(value) not in ATOMS and _is_options(type(value)):
-                found.setdefault(id(value), (".".join(filter(None, key)), value))
-        return {k: v for k, v in found.values() if self._classifier.classify(v) == COPIED}
-
-    def _follow_owners(self) -> None:
-        self.owners |= self._options
-        self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
-        self._has_slots = any(map(has_slots, set(map(type, self.owners.values()))))
-
-    def _ignored_in(self, owner: Any) -> frozenset[str]:
-        """Return the names of the attributes that others look after."""
-        names = names_of_framework(owner, self._frameworks)
-        return names | {"training"} if isinstance(owner, nn.Module) else names
+    def code(self) -> list[tuple[str, Any]]:
+        """Return the classes of the owners, and the code in their first values; see `Mark.code`."""
+        return [*self._code.values(), *(("", kind) for kind in {*map(type, self.owners.values())})]
 
     def _find_all(self) -> dict[_Key, Any]:
         return {
             (path, name): value
             for path, owner in self.owners.items()
-            for name, value in attributes_of(owner).items()
-            if name not in self._ignored[path]
+            for name, value in self._read(owner).items()
+            if name not in self._ignored.get(path, ())
         }
-
-    def _mutable(self) -> Iterator[tuple[_Key, Any]]:
-        """Yield the first values that are not flat."""
-        return (item for item in self._first.items() if not _is_flat(item[1]))
 
     def _watch(self, values: Mapping[_Key, Any]) -> None:
         """Take a mark of each of these values that can change in place."""
@@ -239,7 +191,8 @@ class Attributes(Fields):
             if not (_is_flat(value) or is_constant(value)):
                 holders.setdefault(id(value), []).append(key)
         for keys in holders.values():
-            mark = Mark(values[keys[0]], self._classifier, self._path_of(keys[0]))
+            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
+            self._code |= mark.code
             if mark.cost or mark.blind_spots:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))
         cost = num_bytes = 0
@@ -260,16 +213,15 @@ class Attributes(Fields):
     def _glance_at(self, watched: _Mutable) -> Any:
         return glance_at(watched.value, lambda part: self._classifier.classify(part) == COPIED)
 
-    def _path_of(self, key: _Key) -> str:
+    def path_of(self, key: _Key) -> str:
         return ".".join(filter(None, (self._name, *key)))
 
     # ------------------------------------------------------------ finding the changes
 
     def _list_attributes(self) -> None:
         """Find the new attributes, and prepare the comparison of those that have not changed."""
-        self._changed.update(self._find_all().keys() - self._first.keys() - self._left_out.keys())
-        read = attributes_of if self._has_slots else vars
-        self._dicts = {path: read(owner) for path, owner in self.owners.items()}
+        self._changed.update(self._find_all().keys() - self._first.keys())
+        self._dicts = {path: self._read(owner) for path, owner in self.owners.items()}
         self._num_attributes = sum(map(len, self._dicts.values()))
         self._keys = [key for key in self._first if key[0] in self._dicts]
         self._owners_of_keys = [self._dicts[path] for path, _ in self._keys]
@@ -278,15 +230,14 @@ class Attributes(Fields):
 
     def _find_changes(self) -> None:
         """Add to `_changed`. Unless something has changed, Python loops only over the arrays."""
-        if self._has_slots or sum(map(len, self._dicts.values())) != self._num_attributes:
+        if self._read is not vars or sum(map(len, self._dicts.values())) != self._num_attributes:
             self._list_attributes()
         keys = self._keys
         now = list(map(dict.get, self._owners_of_keys, self._names, repeat(_DELETED)))
         is_equal = all(map(is_, now, self._first_values))
         for place in () if is_equal else compress(count(), map(is_not, now, self._first_values)):
             key, value = keys[place], now[place]
-            is_known = key in self._changed or key in self._left_out
-            if not is_known and not is_same(self._first[key], value):
+            if key not in self._changed and not is_same(self._first[key], value):
                 self._changed.add(key)
                 if value is _DELETED:  # a new attribute may have kept their number the same
                     self._list_attributes()
@@ -299,7 +250,7 @@ class Attributes(Fields):
 
     def _has_changed(self, watched: _Mutable) -> bool:
         if watched.glance is None:
-            return watched.mark.has_changed(may_wait=False)
+            return watched.mark.has_changed()
         return bool(watched.glance != self._glance_at(watched))
 
     def _holders_of(self, watched: _Mutable) -> list[_Key]:
@@ -317,32 +268,111 @@ class Attributes(Fields):
     def _value_of(self, key: _Key) -> Any:
         return self._dicts.get(key[0], {}).get(key[1], _DELETED)
 
-    def look(self, *, is_late: bool) -> None:
-        """Compare exactly what the steps only glance at. This waits for the device.
-
-        Args:
-            is_late: a committed step may lack a change that is found now, so a line must name it.
-        """
+    def look(self) -> list[str]:
+        """Compare exactly what the steps only glance at. Return the paths that only this finds."""
         self._list_attributes()
         self._find_changes()
-        found = [
-            watched
-            for watched in self._apart
-            if watched.glance is not None or watched.mark.is_on_device
-            if self._holders_of(watched) and watched.mark.has_changed()
-        ]
-        for watched in found if is_late else ():
-            if (key := self._holders_of(watched)[0]) not in self._changed:
-                self._news[self._path_of(key)] = LATE
+        found = [watched for watched in self._glanced_at() if watched.mark.has_changed()]
+        keys = {self._holders_of(watched)[0] for watched in found} - self._changed
         self._take_mutated(found)
+        return list(map(self.path_of, keys))
+
+    def _glanced_at(self) -> list[_Mutable]:
+        return [w for w in self._apart if w.glance is not None and self._holders_of(w)]
+
+    def changed(self) -> set[str]:
+        """Return the paths of the attributes that have changed, unless a constant has returned."""
+        self._find_changes()
+        return {self.path_of(key) for key in self._changed if not self._has_returned(key)}
+
+    def _has_returned(self, key: _Key) -> bool:
+        value = self._value_of(key)
+        return is_constant(value) and is_same(self._first.get(key, _DELETED), value)
+
+
+class Attributes(AttributeWatch, Fields):
+    """The attributes of some objects that have changed since they were protected.
+
+    An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
+    one field. If it cannot be restored, one line names it, and the job goes on.
+
+    Args:
+        owners: the objects, by names that are the same in each call of the train function.
+        frameworks: the packages whose state the adapter restores itself. Their objects are left
+            alone, and so are the attributes that their classes assign.
+    """
+
+    def __init__(self, owners: Mapping[str, Any], frameworks: Iterable[str] = ()) -> None:
+        super().__init__(owners)
+        self._frameworks = (*FRAMEWORKS, *frameworks)
+        self._options: dict[str, Any] = {}  # see `_find_options`
+        self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
+        self._left_out: dict[_Key, str] = {}  # with the reason
+        self._news: dict[str, str] = {}  # see `take_news`
+        self._declared: set[_Key] = set()  # see `declared`
+        self._remade: set[_Key] = set()  # see `remade`
+        self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
+        self._has_committed = False
+        self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
+
+    # ------------------------------------------------------------ at `job.protect`
+
+    def begin(self, name: str, surroundings: Surroundings) -> None:
+        """Take the current values as the first ones. `name` is that of the protected object."""
+        self._name, self._surroundings = name, surroundings
+        self._classifier = surroundings.classifier.variant(self.owners.values(), self._frameworks)
+        self._follow_owners()
+        if options := self._find_options():
+            self._options, self._classifier = options, self._classifier.variant(options.values())
+            self._follow_owners()
+        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
+        known = (*FRAMEWORKS, *self._frameworks, *MODELS)
+        for kind in {base for owner in self.owners.values() for base in type(owner).__mro__}:
+            if not is_of_platform(kind) and not belongs_to(kind, known):
+                surroundings.converter.packages.add(kind.__module__.partition(".")[0])
+        self._begin_watch()
+        self._converter.set_anchor("first", ((self.path_of(k), v) for k, v in self._mutable()))
+        for watched in self._watched:
+            path = self.path_of(watched.holders[0])
+            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.blind_spots:
+                with suppress(ConfigError):
+                    plain = self._converter.to_plain(watched.value, path)
+                    self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
+
+    def _find_options(self) -> dict[str, Any]:
+        """Return the namespaces and the dataclasses in the attributes, by path.
+
+        They become owners, so that only their changed attributes return. A copy of the whole object
+        would undo the options with which a user starts the job again.
+        """
+        found: dict[int, tuple[str, Any]] = {}
+        for key, value in self._find_all().items():
+            if type(value) not in ATOMS and _is_options(type(value)):
+                found.setdefault(id(value), (".".join(filter(None, key)), value))
+        return {k: v for k, v in found.values() if self._classifier.classify(v) == COPIED}
+
+    def _follow_owners(self) -> None:
+        self.owners |= self._options
+        self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
+        kinds = set(map(type, self.owners.values()))
+        has_others = RecursiveScriptModule in kinds or any(map(has_slots, kinds))
+        self._read = _all_attributes if has_others else vars
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        """Return the names of the attributes that others look after."""
+        names = names_of_framework(owner, self._frameworks)
+        return names | {"training"} if isinstance(owner, nn.Module) else names
+
+    def _mutable(self) -> Iterator[tuple[_Key, Any]]:
+        """Yield the first values that are not flat."""
+        return (item for item in self._first.items() if not _is_flat(item[1]))
 
     # ------------------------------------------------------------ the fate of a changed attribute
 
     def _changed_values(self) -> dict[_Key, Any]:
         """Return the attributes that have changed, and that were not left out so far."""
         self._find_changes()
-        self._changed -= self._left_out.keys()
-        values = ((key, self._value_of(key)) for key in sorted(self._changed))
+        values = ((k, self._value_of(k)) for k in sorted(self._changed - self._left_out.keys()))
         return {key: value for key, value in values if value is not _DELETED or key in self._first}
 
     def _restored_values(self) -> dict[_Key, Any]:
@@ -385,6 +415,7 @@ class Attributes(Fields):
             return ruling.fate is Fate.PROCESS
         if not self._has_committed and self._first.get(key) is None:
             self._of_set_up[key] = value
+            self._remade.add(key)
         return key in self._of_set_up and is_same(self._of_set_up[key], value)
 
     def _obstacle(self, key: _Key, value: Any) -> str:
@@ -421,7 +452,7 @@ class Attributes(Fields):
 
     def _field_path_of(self, key: _Key) -> str:
         """Return the path under which `RankState` knows an attribute."""
-        return self._path_of(key)
+        return self.path_of(key)
 
     def _flags_in(self, values: Mapping[_Key, Any], incomplete: set[str]) -> list[_Key]:
         """Return the attributes that may say that something exists which a new process lacks.
@@ -443,15 +474,25 @@ class Attributes(Fields):
 
     def _leave_out(self, key: _Key, reason: str) -> None:
         self._left_out[key] = reason
-        if not self._knows_its_state(key):
-            self._news[self._path_of(key)] = reason
+        if self._is_of_library(key):
+            self._remade.add(key)
+        elif self._knows_its_state(key):
+            self._declared.add(key)
+        else:
+            self._news[self.path_of(key)] = reason
+
+    def _is_of_library(self, key: _Key) -> bool:
+        """Return whether an attribute is private to a class of `MODELS`, and so usually a cache."""
+        bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
+        is_stock = bool(bases) and all(belongs_to(base, MODELS) for base in bases)
+        return is_stock and key[1].startswith("_")
 
     def _knows_its_state(self, key: _Key) -> bool:
         """Return whether the class of an owner says by itself what its state is."""
         return any(
             not vars(base).keys().isdisjoint(("state_dict", "get_extra_state"))
             for base in type(self.owners[key[0]]).__mro__
-            if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *_MODELS))
+            if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *MODELS))
         )
 
     # ------------------------------------------------------------ for `RankState`
@@ -471,7 +512,7 @@ class Attributes(Fields):
             first = self._first.get(key, _DELETED)
             if content := self._first_content.get(id(first)):
                 holders = (holder for holder, value in self._mutable() if value is first)
-                self._converter.from_plain(load(content), self._path_of(next(holders)))  # fills it
+                self._converter.from_plain(load(content), self.path_of(next(holders)))  # fills it
             self._set(key, first)
         for key, value in new.items():
             if key[0] in self.owners:  # else another pipeline stage has this module now
@@ -484,6 +525,8 @@ class Attributes(Fields):
         if type(value) is str and value == _DELETED:
             with suppress(AttributeError):
                 object.__delattr__(owner, name)
+        elif name in scripted_names(owner):
+            setattr(owner, name, value)
         elif has_slots(type(owner)):
             object.__setattr__(owner, name, value)
         else:
@@ -502,13 +545,30 @@ class Attributes(Fields):
         self._has_committed |= is_commit
         return news
 
-    def blind_spots(self) -> dict[str, str]:
-        """Return the reason for each path whose changes cannot be seen."""
+    def declared(self) -> set[str]:
+        """Return the changed paths that are left out, because their class may restore them."""
+        return {self.path_of(key) for key in self._declared if not self._has_returned(key)}
+
+    def remade(self) -> set[str]:
+        """Return the changed paths that are left out, because the next step may make them again."""
+        return {self.path_of(key) for key in self._remade if not self._has_returned(key)}
+
+    def blind_spots(self, *, has_looked: bool) -> dict[str, str]:
+        """Return the reason for each path whose changes a restored step may lack.
+
+        Args:
+            has_looked: `look` has run after this step, in the process that has made it.
+        """
+        self._find_changes()
+        unseen = [] if has_looked else self._glanced_at()
+        found = [(w, {self.path_of(w.holders[0]): _UNSEEN}) for w in unseen]
         return {
             path: reason
-            for watched in self._watched
-            if not self._knows_its_state(watched.holders[0])
-            for path, reason in watched.mark.blind_spots.items()
+            for watched, spots in (*found, *((w, w.mark.blind_spots) for w in self._watched))
+            if spots
+            and not self._is_of_library(key := watched.holders[0])
+            and not self._knows_its_state(key)
+            for path, reason in spots.items()
         }
 
     def fates(self) -> Iterator[tuple[str, Ruling]]:
@@ -516,7 +576,7 @@ class Attributes(Fields):
         restored = self._restored_values()
         watched = {key: watched for watched in self._watched for key in watched.holders}
         for key, value in self._find_all().items():
-            path = self._path_of(key)
+            path = self.path_of(key)
             if key in self._left_out:
                 yield path, Ruling(Fate.LEFT_OUT, self._left_out[key])
             elif key in restored:
@@ -626,8 +686,8 @@ class ModuleAttributes(Attributes):
 
     def _ignored_in(self, owner: Any) -> frozenset[str]:
         if not isinstance(owner, nn.Module):
-            return _OF_SAVING if belongs_to(type(owner), _MODELS) else frozenset()
-        if id(owner) in self._taken or unwrapped(owner) is not owner:
+            return _OF_SAVING if belongs_to(type(owner), MODELS) else frozenset()
+        if id(owner) in self._taken or belongs_to(type(owner), ["torch._dynamo"]):
             return frozenset(vars(owner)) - {"training"}
         states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
         return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
@@ -649,7 +709,7 @@ class ModuleAttributes(Attributes):
         new = {path for path, owner in self.owners.items() if before.get(path) is not owner}
         for path in new if self._has_committed else ():
             if type(before.get(path)) is not type(self.owners[path]):
-                self._news[self._path_of((path, ""))] = _OTHER_CLASS
+                self._news[self.path_of((path, ""))] = _OTHER_CLASS
         # Only a constant can be compared with that of the submodule which was there before.
         now = {key: value for key, value in self._find_all().items() if key[0] in new}
         for key in [key for key in self._first if key[0] in new and key not in now]:
@@ -692,11 +752,6 @@ class ModuleAttributes(Attributes):
     def _is_flag(self, name: str, value: Any) -> bool:
         return name.startswith("_") or "cache" in name
 
-    def _knows_its_state(self, key: _Key) -> bool:
-        bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
-        is_stock = bool(bases) and all(belongs_to(base, _MODELS) for base in bases)
-        return (is_stock and key[1].startswith("_")) or super()._knows_its_state(key)
-
     def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
         fields: dict[str, dict[str, Any]] = {}
         for (path, name), value in values.items():
@@ -723,6 +778,12 @@ class ModuleAttributes(Attributes):
             if path in self._params and self._params[path].requires_grad != flag:
                 self._params[path].requires_grad_(flag)
         super().write(values)
+
+
+def _all_attributes(owner: Any) -> dict[str, Any]:
+    """Return `attributes_of`, with the values that a module of TorchScript keeps in C++."""
+    scripted = ((name, getattr(owner, name)) for name in scripted_names(owner))
+    return attributes_of(owner) | {name: value for name, value in scripted if is_value(value)}
 
 
 def _fits_in_step(cost: int, num_bytes: int) -> bool:
@@ -759,60 +820,6 @@ def watch_hooks(modules: Iterable[nn.Module]) -> Callable[[], bool]:
 
     first = count_hooks()
     return lambda: count_hooks() > first
-
-
-class ThreadValues:
-    """Watches the values that a script keeps in the objects of its process; see `is_of_process`.
-
-    No restore writes to these values, because a running thread may use them at any time.
-
-    Args:
-        objects: the protected objects by name.
-        parts: all objects inside them by path. They are restored, also if a thread refers to them.
-    """
-
-    def __init__(
-        self, objects: Mapping[str, Any], parts: Mapping[str, Any], classifier: Classifier
-    ) -> None:
-        self._classifier = classifier.variant([*objects.values(), *parts.values()])
-        self._holders = {path: part for path, part in parts.items() if is_of_process(part)}
-        # An object may get a new thread at any time. A container with a new one is refused.
-        self._owners = {
-            name: owner
-            for name, owner in objects.items()
-            if is_plain_object(owner)
-            and not has_state_dict(owner)
-            and not isinstance(owner, Fields)
-        }
-        for name, owner in objects.items():
-            if isinstance(owner, Attributes):
-                self._owners |= {f"{name}.{path}": part for path, part in owner.owners.items()}
-        self._first = {k: (v, Mark(v, self._classifier)) for k, v in self._read_values().items()}
-
-    def _read_values(self) -> dict[str, Any]:
-        holders = self._holders | {
-            f"{name}.{attribute}": part
-            for name, owner in self._owners.items()
-            for attribute, part in attributes_of(owner).items()
-            if is_of_process(part)
-        }
-        return {
-            f"{path}.{name}": value
-            for path, holder in holders.items()
-            for name, value in script_values_in(holder).items()
-        }
-
-    def changed(self, *, is_thorough: bool) -> dict[str, str]:
-        """Return the reason for each path whose value is not as the set-up has made it."""
-
-        def has_changed(path: str, value: Any) -> bool:
-            if path not in self._first or not is_same(self._first[path][0], value):
-                return True
-            mark = self._first[path][1]
-            is_due = is_thorough or _fits_in_step(mark.cost, mark.num_bytes)
-            return is_due and mark.has_changed(may_wait=is_thorough)
-
-        return {k: _IN_THREAD for k, value in self._read_values().items() if has_changed(k, value)}
 
 
 def fields_of(name: str, value: Any) -> Fields:

@@ -29,6 +29,7 @@ from resilient.state.objects.walk import (
     ATOMS,
     CONTAINERS,
     GENERATORS,
+    IS_CODE,
     OPAQUE,
     UNREADABLE,
     Classifier,
@@ -69,11 +70,13 @@ class Mark:
         cost: that of a comparison; see `MAX_COST`.
         num_bytes: the part of the cost that is the content of arrays and tensors.
         blind_spots: the reason for each path whose changes this mark cannot show.
+        code: the functions and the classes at which the walk has ended, each after a path, by id.
     """
 
     def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
         self.cost = self.num_bytes = 0
         self.blind_spots: dict[str, str] = {}
+        self.code: dict[int, tuple[str, Any]] = {}
         self._value = value
         self._views: list[Any] = []  # each shows the current elements of a container
         self._others: list[Any] = []  # objects that have no such view
@@ -84,6 +87,9 @@ class Mark:
                 self.blind_spots[place] = ruling.reason
             elif ruling.is_entered and not is_constant(part):
                 self._add(part)
+                self.code[id(type(part))] = place, type(part)
+            elif ruling == IS_CODE:
+                self.code[id(part)] = place, part
             if self.cost > MAX_COST:
                 self.blind_spots = {path: TOO_LARGE}
                 self._views, self._others, self._on_host, self._on_device = [], [], [], []

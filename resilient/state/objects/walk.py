@@ -66,6 +66,8 @@ FRAMEWORKS = (
 )
 """The packages that keep their own bookkeeping in the modules of a script."""
 
+PLATFORM = sys.stdlib_module_names | {"numpy", "torch"}
+
 ELEMENT_BYTES = 8
 """The size with which each element of a container counts in `is_value`."""
 
@@ -169,6 +171,7 @@ class Classifier:
         self._storages: set[int] = set()
         self._further_ids: frozenset[int] = frozenset()
         self._frameworks: tuple[str, ...] = ()
+        self._is_open: Callable[[Any], bool] = lambda code: False
 
     def set_protected(self, objects: list[Any]) -> None:
         """Name the objects that are restored in another way. This also changes the variants."""
@@ -182,6 +185,12 @@ class Classifier:
         new = copy.copy(self)
         new._further_ids = self._further_ids.union(map(id, protected))
         new._frameworks = (*self._frameworks, *frameworks)
+        return new
+
+    def with_code(self, is_open: Callable[[Any], bool]) -> Classifier:
+        """Return a classifier that enters the functions and the classes that `is_open` accepts."""
+        new = copy.copy(self)
+        new._is_open = is_open
         return new
 
     def classify(self, value: Any) -> Ruling:
@@ -199,13 +208,15 @@ class Classifier:
             return COPIED
         if is_of_process(value):
             return _OF_PROCESS
+        if issubclass(kind, CODE):
+            return IS_CODE._replace(is_entered=self._is_open(value))
         return self._classify_object(kind)
 
     def _classify_object(self, kind: type) -> Ruling:
         if issubclass(kind, (nn.Module, Optimizer)):
             return UNPROTECTED
-        if issubclass(kind, (*CODE, DataLoader)):
-            return IS_LOADER if issubclass(kind, DataLoader) else IS_CODE
+        if issubclass(kind, DataLoader):
+            return IS_LOADER
         if belongs_to(kind, self._frameworks):
             return _OF_FRAMEWORK
         if issubclass(kind, io.IOBase):
@@ -233,8 +244,7 @@ def is_of_runtime(kind: type) -> bool:
 
 def is_of_platform(kind: type) -> bool:
     """Return whether a class belongs to Python, numpy or torch."""
-    package = str(kind.__module__).partition(".")[0]
-    return package in sys.stdlib_module_names or package in ("numpy", "torch")
+    return str(kind.__module__).partition(".")[0] in PLATFORM
 
 
 def belongs_to(kind: Any, packages: Iterable[str]) -> bool:

@@ -23,12 +23,7 @@ from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
 from resilient.state.snapshot import Tensors
 from resilient.state.watch import WriteWatch
-from resilient.torch_private.tensors import (
-    is_dtensor,
-    is_saved,
-    module_buffers,
-    submodules,
-)
+from resilient.torch_private.tensors import is_dtensor, module_buffers, submodules
 
 PREFIX = "buffers of "
 """This text and the name of a protected module are the name of its `ModuleBuffers`."""
@@ -83,17 +78,13 @@ class ModuleBuffers(Fields):
             self._constants.pop(field, None)
         self._watch = WriteWatch(self._by_name(self._constants))
 
-    def large_fields(self) -> dict[str, bool]:
-        """Return for each field that is too large for a record whether `state_dict()` has it."""
-        return {
-            field: is_saved(owners[0], name)
-            for field, (name, owners) in self._places.items()
-            if _size(self._buffers(field)) > MAX_SMALL_BYTES
-        }
+    def large_fields(self) -> list[str]:
+        """Return the fields that are too large for a record."""
+        return [field for field in self._places if _size(self._buffers(field)) > MAX_SMALL_BYTES]
 
     def large(self) -> Tensors:
-        """Return the buffers of the `large_fields` that `state_dict()` has."""
-        return self._by_name(field for field, is_kept in self.large_fields().items() if is_kept)
+        """Return the buffers of the `large_fields`."""
+        return self._by_name(self.large_fields())
 
     def checksums(self) -> dict[str, int]:
         """Return a checksum of each field, also of those that `read` leaves out."""

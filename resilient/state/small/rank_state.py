@@ -52,7 +52,6 @@ from resilient.state.objects.attributes import (
     Attributes,
     ModuleAttributes,
     Surroundings,
-    ThreadValues,
     fields_of,
     watch_hooks,
 )
@@ -61,6 +60,8 @@ from resilient.state.objects.values import Converter, dump, load
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
+from resilient.state.small.gradients import CARRIED
+from resilient.state.small.left_out import HOOKS, LeftOutValues, Unsaved
 from resilient.state.small.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 
@@ -77,14 +78,17 @@ _ADVICE = (
     "If the training needs this value, pass it to job.protect() under a name of its own, or keep "
     "it in a buffer or in an object with state_dict()"
 )
+_NOT_RESTORED = "a fault does not restore it"
 _EFFECTS = {
     LATE: (
         "the steps before now lack this change",
         "It is copied from now on. To be safe, keep it in a buffer or in a resilient.State",
     ),
     OTHER_FORM: ("a fault would now end the job", "Convert it before job.protect()"),
+    HOOKS: (_NOT_RESTORED, "Register each hook before job.protect(), and let it test job.step"),
+    CARRIED: (_NOT_RESTORED, "If the training needs them, add them up in a protected tensor"),
 }
-"""The effect and the advice for the reasons that mean more than a value which is not restored."""
+"""The effect and the advice for the reasons that need other ones than usual."""
 
 Values = dict[str, bytes]
 """Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
@@ -134,6 +138,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         of_loaders: the random state of each protected loader, such as that of its data workers.
         digests: of the state that replicas have in common, in the last two versions; see
             keeping/replicas.py.
+        unsaved: see left_out.py.
     """
 
     generators: Generators = Generators()
@@ -148,6 +153,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     generation: int = -1
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
+    unsaved: Unsaved = Unsaved()
 
     @property
     def version(self) -> tuple[int, int, bool]:
@@ -176,6 +182,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         late: the values that may have changed after the record of this rank. None: it is gone.
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
         large: the values and buffers that are too large for a record.
+        unrestored: the reason for each path that may lack its changes after a restore.
     """
 
     checksums: dict[str, int] | None
@@ -183,6 +190,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     late: frozenset[str] | None = frozenset()
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
+    unrestored: dict[str, str] = {}
 
 
 class _Restored(NamedTuple):
@@ -272,7 +280,6 @@ class RankState:
         self._committed = RankRecord()  # the newest complete record
         self._within_step: list[RankRecord] = []  # the records since then
         self._differing: frozenset[str] = frozenset()
-        self._named_caches: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
         self._objects: dict[str, Fields] = {}
@@ -280,7 +287,7 @@ class RankState:
         self._classifier = Classifier()
         self._modules: list[nn.Module] = []
         self._watchers: list[Attributes] = []
-        self._threads: ThreadValues | None = None
+        self._left_out: LeftOutValues | None = None
         self._has_unseen = False  # a step was committed without a `look`
         self._named_left_out: set[str] = set()
         self._first: Values = {}  # before the objects were restored
@@ -296,11 +303,13 @@ class RankState:
         rank: int,
         layout: tuple[int, ...],
         generation: int = -1,
+        protected: Mapping[str, Any] | None = None,
     ) -> None:
         """Begin to watch the modules and the objects that may differ between the ranks.
 
         Args:
             others: the protected objects that are restored in another way, and their parts.
+            protected: all protected objects by name, if there are more than `objects`.
 
         Raises:
             ConfigError: one of the objects cannot be kept.
@@ -338,7 +347,8 @@ class RankState:
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
-        self._threads = ThreadValues(objects, dict(self._converter.anchored()), classifier)
+        parts = dict(self._converter.anchored())
+        self._left_out = LeftOutValues(protected or objects, self._watchers, parts, classifier)
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
@@ -353,6 +363,8 @@ class RankState:
         for fields in self._objects.values():
             if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
+        if self._left_out is not None:
+            self._left_out.follow_modules()
 
     def _set_protected(self, others: Iterable[Any]) -> None:
         parts = [part for module in self._modules for part in module.modules()]
@@ -379,6 +391,8 @@ class RankState:
         """
         with suppress(ConfigError, RuntimeError):  # the fault may be one of the device
             self.look()
+        if self._left_out is not None:
+            self._left_out.close()
         if resets:
             self._objects = {
                 name: its
@@ -388,7 +402,7 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
-        self._aliases, self._threads, self._watchers, self._modules = NO_ALIASES, None, [], []
+        self._aliases, self._left_out, self._watchers, self._modules = NO_ALIASES, None, [], []
 
     def _read(self, *, with_settings: bool = True) -> tuple[Values, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`."""
@@ -451,30 +465,42 @@ class RankState:
             self.look()
         self._has_unseen = not is_comparison_due(step)
         values, large = self._read()
+        if self._left_out is not None:
+            self._name_unrestored(self._left_out.commit())
         self._accept(step, self._record(values, True))
         self._name_left_out(is_commit=True)
         return self._for_snapshot(self.by_step[step], large)
 
     def look(self) -> None:
         """Compare exactly what a step only glances at, and name changes; see attributes.py."""
-        for watcher in self._watchers:
-            watcher.look(is_late=self._has_unseen)
-        self._name_left_out(is_commit=False)
+        late = [path for watcher in self._watchers for path in watcher.look()]
+        if self._left_out is not None:
+            self._left_out.look()
+        self._name_left_out(late if self._has_unseen else (), is_commit=False)
 
-    def _name_left_out(self, *, is_commit: bool) -> None:
+    def _name_left_out(self, late: Iterable[str] = (), *, is_commit: bool) -> None:
         """Name each path once that has changed, and that a restore does not reach."""
-        found = {} if self._threads is None else self._threads.changed(is_thorough=not is_commit)
+        found = dict.fromkeys(late, LATE) | (self._left_out.changed() if self._left_out else {})
         for watcher in self._watchers:
             found |= watcher.take_news(is_commit=is_commit)
         for reason, paths in self._not_named(found).items():
-            effect, advice = _EFFECTS.get(reason, ("a fault does not restore it", _ADVICE))
+            effect, advice = _EFFECTS.get(reason, (_NOT_RESTORED, _ADVICE))
             self._note(
                 f"rank {self._rank}: {paths} has changed, but {effect}, because {reason}. {advice}"
             )
 
-    def _name_blind_spots(self) -> None:
-        """Name each path once of which nobody can tell whether a restore has lost a change."""
-        found = {k: v for watcher in self._watchers for k, v in watcher.blind_spots().items()}
+    def _find_unrestored(self, step: int, record: RankRecord) -> dict[str, str]:
+        """Return the reason for each path whose changes the restore has lost, or may have lost."""
+        if not step or self._left_out is None:
+            return {}
+        found = self._left_out.restored(record.unsaved)
+        has_looked = is_comparison_due(step) or step <= max(self.by_step, default=0)
+        for watcher in self._watchers:
+            found |= watcher.blind_spots(has_looked=has_looked)
+        return found
+
+    def _name_unrestored(self, found: Mapping[str, str]) -> None:
+        """Name each of these paths once, with its reason."""
         for reason, paths in self._not_named(found).items():
             self._note(f"{paths} is as the set-up has made it, because {reason}. {_ADVICE}")
 
@@ -494,6 +520,7 @@ class RankState:
                 yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
                 yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
+        yield from self._left_out.fates() if self._left_out else ()
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
@@ -532,7 +559,7 @@ class RankState:
         ]
 
     def large_buffers(self) -> Tensors:
-        """Return the persistent buffers that are too large for a record."""
+        """Return the buffers that are too large for a record."""
         modules = self._buffers().items()
         return {f"{name} {k}": v for name, module in modules for k, v in module.large().items()}
 
@@ -566,7 +593,7 @@ class RankState:
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
-            self._committed.digests,
+            self._committed.digests, self._left_out.unsaved if self._left_out else Unsaved(),
         )  # fmt: skip
 
     def _read_generators(self) -> Generators:
@@ -620,22 +647,10 @@ class RankState:
         for key, value in large.items():
             checksums[key] = zlib.crc32(encode(with_checksums(value, key)))
         modules = self._buffers().items()
-        saved = {f"{n}.{k}": its for n, m in modules for k, its in m.large_fields().items()}
-        buffers = [key for key in saved if saved[key]]
+        buffers = [f"{name}.{key}" for name, module in modules for key in module.large_fields()]
         own = _Summary(checksums, self._differing, large=frozenset([*large, *buffers]))
         summaries = self._exchange(own if checksums or buffers else None, group)
-        self._name_caches(self._differing.intersection(saved).difference(buffers))
         return sorted(self._differing.intersection(key for its in summaries for key in its.large))
-
-    def _name_caches(self, keys: frozenset[str]) -> None:
-        """Name large buffers that differ, and that `state_dict()` leaves out. They are usually
-        caches, such as a mask for the longest sequence of a rank, and not worth a shard."""
-        if self._rank == 0 and (new := keys - self._named_caches):
-            self._named_caches |= new
-            self._note(
-                f"{_listed(new)} differs between the ranks, but is large and not persistent. So a "
-                "replaced rank gets that of another rank. If it is no cache, make it persistent"
-            )
 
     def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
         """Return the summaries of all ranks, and add the values that differ to `_differing`.
@@ -744,8 +759,6 @@ class RankState:
             rank, data = generators_of
             generators = record_of(data).generators if data else Generators()
         self._restore_generators(generators, rank, step)
-        if step and self._rank == 0:
-            self._name_blind_spots()
         is_of_other = not is_shard and own is not None and own.rank != reference.rank
         if own is not None and step:
             self._name_the_lost(step, own, is_of_other)
@@ -795,7 +808,8 @@ class RankState:
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         else:  # a value that changed late in the step before may have done so on this rank alone
             summary = _Summary(None, known, frozenset({*reference.earlier, *own.earlier}))
-        has_news = self._committed.values or known or own is None
+        summary = replace(summary, unrestored=self._find_unrestored(step, self._committed))
+        has_news = self._committed.values or known or own is None or summary.unrestored
         summaries = self._exchange(summary if has_news else None, group)
         if self._differing != known and summary.checksums is None:
             record = self._choose()
@@ -806,6 +820,7 @@ class RankState:
         self._forget_other_steps(step)
         self.borrowed.clear()
         if self._rank == 0 and step:
+            self._name_unrestored({k: v for one in summaries for k, v in one.unrestored.items()})
             self._name_the_others(step, summaries, reference.layout != self._layout)
         return self.by_step[step]
 

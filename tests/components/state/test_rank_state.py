@@ -556,10 +556,10 @@ def large_and_differing(rank: int) -> list[str]:
     notes: list[str] = []
     state = attached({"model": model, "stats": stats}, rank, notes=notes)
     found = state.compare(torch.distributed.group.WORLD)
-    assert [line.partition(" differs")[0] for line in notes] == ["buffers of model.angles"][rank:]
+    assert not notes
     return [key.partition(" #")[0] for key in found]
 
 
 def test_all_ranks_learn_which_large_values_differ(tmp_path):
-    expected = ["buffers of model.queue", "stats.best", "stats.own"]
+    expected = ["buffers of model.angles", "buffers of model.queue", "stats.best", "stats.own"]
     assert run_ranks(tmp_path, 2, large_and_differing) == [expected] * 2

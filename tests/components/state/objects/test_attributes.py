@@ -21,7 +21,7 @@ from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.marks import mark_of
 from resilient.state.objects.nested import with_nested
 from resilient.state.objects.walk import is_value
-from tests.components.state.test_rank_state import Meter, attached, committed
+from tests.components.state.test_rank_state import Meter, attached, committed, restored
 
 HOLDERS = ["module", "callback", "plain"]
 
@@ -47,6 +47,7 @@ class Rank:
 
     def take_over(self, old: Rank, step: int = 5) -> None:
         self.state.restore(committed(old.state, step), old.state.by_step[step])
+        self.state.settle(None)
 
     @property
     def named(self) -> list[str]:
@@ -134,6 +135,46 @@ def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch):
         rank.state.commit(6)
     rank.state.detach(resets=True) if moment == "fault" else rank.state.commit(8)
     assert rank.named[0] == "data" and "the steps before now lack" in rank.notes[0]
+
+
+@pytest.mark.parametrize("kind", HOLDERS)
+def test_large_data_is_named_if_its_rank_has_died_before_it_could_look(kind):
+    old, new = (Rank(kind, data=numpy.zeros(1 << 22)) for _ in range(2))
+    old.holder.data[7] = 1
+    new.take_over(old)
+    assert [line.partition(" is as")[0] for line in new.notes] == [f"{new.path}.data"]
+    survivor = Rank(kind, data=numpy.zeros(1 << 22))
+    survivor.take_over(survivor)
+    assert not survivor.notes
+
+
+class Scripted(nn.Linear):
+    def __init__(self) -> None:
+        super().__init__(1, 1)
+        self.count, self.seen, self.total = 0, [0], torch.zeros(1)
+
+    def forward(self, x):
+        self.count += 1
+        self.seen.append(self.count)
+        self.total.add_(x)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_the_attributes_of_torchscript_and_of_a_wrapper_are_restored():
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    def make():
+        model = nn.Sequential(torch.jit.script(Scripted()), checkpoint_wrapper(nn.Tanh()))
+        model[1].scale = 1
+        return model
+
+    def change(model):
+        model[0](torch.ones(1))
+        model.eval()[1].scale = 2
+
+    _, (scripted, wrapper) = restored(make, change)
+    assert (scripted.count, scripted.seen, scripted.total, wrapper.scale) == (1, [0, 1], 1, 2)
+    assert not scripted.training
 
 
 def test_what_no_mark_can_see_is_named_at_a_restore(monkeypatch):
@@ -280,9 +321,11 @@ def test_the_modules_of_torch_need_no_field_and_no_line():
     for step in (1, 2, 3):
         model(torch.ones(2, 4))[0].sum().backward()
         torch.optim.SGD(model.parameters()).step()
+        model.zero_grad()
         model.train(step != 2)
         snapshot = committed(state, step)
     state.restore(snapshot, state.by_step[3])
+    state.settle(None)
     assert not notes and state._objects["model"].read() == {}
 
 

@@ -1,0 +1,337 @@
+"""Finds the values around the protected objects that change, although no restore reaches them.
+
+Everything here only chooses messages. There are three kinds of such values:
+
+* **Nothing can restore them:** the variables of closures and classes, and the attributes of
+  threads, of parameters and of DDP modules. One line names each of them when it changes.
+* **A `load_state_dict()` may restore them.** Only a restore shows whether it does.
+* **The next step may make them again,** as a script does that registers a hook when it first needs
+  it. Only the step after a restore shows whether it does. gradients.py has a similar case.
+
+So the record of a rank lists the changed paths of the last two kinds, which are called *unsaved*.
+After a restore, one line names those that are still as the set-up has made them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from types import FunctionType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.amp.grad_scaler import GradScaler
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from resilient.state.objects.attributes import MODELS, Attributes, AttributeWatch
+from resilient.state.objects.plain import Fields, has_state_dict
+from resilient.state.objects.shard import shards_in
+from resilient.state.objects.values import is_plain_object
+from resilient.state.objects.walk import (
+    CODE,
+    FRAMEWORKS,
+    IS_CODE,
+    PLATFORM,
+    Classifier,
+    Fate,
+    Ruling,
+    attributes_of,
+    is_constant,
+    is_of_process,
+    is_of_runtime,
+    script_values_in,
+    variables_of,
+)
+from resilient.state.small.gradients import CarriedGradients
+from resilient.torch_private import ddp
+from resilient.torch_private.tensors import (
+    global_hooks,
+    hook_tables,
+    parameters_in,
+    submodules,
+    tensor_hooks,
+)
+
+IN_THREAD = "a thread or a Fabric may use it at any time"
+IN_CODE = "it belongs to a function or a class"
+IN_WRAPPER = "it belongs to DistributedDataParallel, and not to the module in it"
+IN_PARAMETER = "only the elements of a parameter are saved"
+HOOKS = "the set-up registers other hooks"
+NOT_LOADED = "its load_state_dict() has not brought its changes back"
+NOT_REMADE = "the first step after the restore has not changed it again"
+
+_LIBRARIES = PLATFORM | {*FRAMEWORKS, *MODELS, "resilient"}
+"""The packages whose code changes its hooks and its variables only for its own bookkeeping."""
+
+_OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")
+"""The beginnings of the attributes that torch and the frameworks give to a parameter."""
+
+
+class Unsaved(NamedTuple):
+    """The changed paths that a record lacks, by what could bring them back."""
+
+    loaded: tuple[str, ...] = ()
+    remade: tuple[str, ...] = ()
+    gradients: tuple[str, ...] = ()
+
+
+class LeftOutValues:
+    """Watches these values in one call of the train function.
+
+    Args:
+        objects: all protected objects by name.
+        kept: the attributes of these objects that are restored.
+        parts: the objects inside them by path. They are restored, whoever else refers to them.
+    """
+
+    def __init__(
+        self,
+        objects: Mapping[str, Any],
+        kept: list[Attributes],
+        parts: Mapping[str, Any],
+        classifier: Classifier,
+    ) -> None:
+        self._objects, self._kept = objects, kept
+        restored = [owner for attributes in kept for owner in attributes.owners.values()]
+        restored += [part for part in parts.values() if not issubclass(type(part), CODE)]
+        classifier = classifier.variant([*objects.values(), *restored])
+        threads = _Watched(_with_threads(objects, parts), classifier, _in_threads)
+        classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))
+        declaring = {name: value for name, value in objects.items() if _declares_state(value)}
+        self._declaring = _Watched(declaring, classifier)
+        # The framework of a shard keeps its own things in the parameters and in their gradients.
+        params = {} if shards_in(objects) else _parameters_in(objects)
+        self._hooks = _Hooks(objects, params)
+        self._gradients = CarriedGradients(params, objects.values())
+        code = [item for watch in (*kept, self._declaring) for item in watch.code()]
+        code += [(name, type(value)) for name, value in objects.items()]
+        with_code = classifier.with_code(_is_open)
+        wrappers = {type(module.module).__name__: module for module in ddp.modules()}
+        self._watches = {
+            IN_THREAD: threads,
+            IN_CODE: _Watched(_open_code([*code, *self._hooks.code()], with_code), with_code),
+            IN_WRAPPER: _Watched(wrappers, classifier, vars, _names_of_ddp().__contains__),
+            IN_PARAMETER: _Watched(params, classifier, vars, lambda key: key.startswith(_OF_TORCH)),
+        }
+        self._expected: set[str] = set()  # the next step must change these paths again
+        self._first_hooks: dict[str, list[Any]] | None = None  # those of the first commit
+        self.unsaved = Unsaved()
+
+    def follow_modules(self) -> None:
+        """Watch the gradients of the parameters that the optimizers have now."""
+        if not shards_in(self._objects):
+            self._gradients.follow(_parameters_in(self._objects))
+
+    def close(self) -> None:
+        self._gradients.close()
+
+    def commit(self) -> dict[str, str]:
+        """Update `unsaved`. Return the reason for each path that the restore has lost."""
+        hooks = self._hooks.read()
+        self._first_hooks = hooks if self._first_hooks is None else self._first_hooks
+        remade = _differing(self._hooks.first, hooks).union(*(a.remade() for a in self._kept))
+        lost, self._expected = self._expected - remade, set()
+        paths = self._loaded(), remade, self._gradients.commit()
+        self.unsaved = Unsaved(*(tuple(sorted(some)) for some in paths))
+        return dict.fromkeys(lost, NOT_REMADE)
+
+    def _loaded(self) -> set[str]:
+        return self._declaring.changed().union(*(kept.declared() for kept in self._kept))
+
+    def restored(self, unsaved: Unsaved) -> dict[str, str]:
+        """Return the reason for each path of a restored record that has not come back."""
+        self.unsaved, self._expected = unsaved, set(unsaved.remade)
+        self._gradients.expect(unsaved.gradients)
+        if unsaved.loaded:
+            for watch in self._declaring, *self._kept:
+                watch.look()
+        there = self._declaring.changed().union(*(kept.changed() for kept in self._kept))
+        return dict.fromkeys(set(unsaved.loaded) - there, NOT_LOADED)
+
+    def look(self) -> None:
+        """Compare exactly what a step only glances at."""
+        for watch in self._declaring, *self._watches.values():
+            watch.look()
+
+    def changed(self) -> dict[str, str]:
+        """Return the reason for each path that has changed, and that nothing can restore."""
+        hooks = (
+            _differing(self._first_hooks, self._hooks.last) if self._first_hooks is not None else ()
+        )
+        found = {path: text for text, watch in self._watches.items() for path in watch.changed()}
+        return found | dict.fromkeys(hooks, HOOKS) | self._gradients.carried
+
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
+        """Yield a ruling for each path of `changed`."""
+        return ((path, Ruling(Fate.LEFT_OUT, text)) for path, text in self.changed().items())
+
+
+class _Watched(AttributeWatch):
+    """Values that nobody sets back. So their first objects are released when they have changed.
+
+    Args:
+        read: returns the values of an owner by name.
+        is_ignored: returns whether to leave out the value with this name.
+    """
+
+    def __init__(
+        self,
+        owners: Mapping[str, Any],
+        classifier: Classifier,
+        read: Callable[[Any], dict[str, Any]] = variables_of,
+        is_ignored: Callable[[str], bool] = lambda name: False,
+    ) -> None:
+        super().__init__(owners)
+        self._classifier, self._read, self._is_ignored = classifier, read, is_ignored
+        self._begin_watch()
+
+    def _find_all(self) -> dict[tuple[str, str], Any]:
+        return {k: v for k, v in super()._find_all().items() if not self._is_ignored(k[1])}
+
+    def changed(self) -> set[str]:
+        paths = super().changed() if self.owners else set()
+        if old := {key for key in self._changed if not is_constant(self._first.get(key))}:
+            self._first = {key: value for key, value in self._first.items() if key not in old}
+            self._watched = [w for w in self._watched if not self._changed.issuperset(w.holders)]
+            self._mutated = []
+            self._join_marks()
+            self._list_attributes()
+        return paths
+
+
+# ---------------------------------------------------------------- who has such values
+
+
+def _declares_state(value: Any) -> bool:
+    """Return whether the `state_dict()` of an object decides what is restored of it."""
+    is_read = isinstance(value, (nn.Module, Optimizer, GradScaler, DataLoader, Fields))
+    return has_state_dict(value) and not is_read and not is_of_runtime(type(value))
+
+
+def _parameters_in(objects: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return each parameter of the modules and of the optimizers under one path."""
+    found: dict[int, tuple[str, Tensor]] = {}
+    for name, value in objects.items():
+        if isinstance(value, nn.Module):
+            found |= {id(param): (f"{name}.{path}", param) for path, param in parameters_in(value)}
+        elif isinstance(value, Optimizer):
+            params = (param for group in value.param_groups for param in group["params"])
+            for index, param in enumerate(params):
+                found.setdefault(id(param), (f"{name}.param.{index}", param))
+    return dict(found.values())
+
+
+def _with_threads(objects: Mapping[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the objects of the process, and the objects that may get one at any time."""
+    found = {path: part for path, part in parts.items() if is_of_process(part)}
+    for name, owner in objects.items():
+        if isinstance(owner, Attributes):
+            found |= {f"{name}.{path}": part for path, part in owner.owners.items()}
+        elif is_plain_object(owner) and not has_state_dict(owner) and not isinstance(owner, Fields):
+            found[name] = owner
+    return found
+
+
+def _in_threads(owner: Any) -> dict[str, Any]:
+    """Return the values of the script in an object of the process, or in its attributes."""
+    if is_of_process(owner):
+        return script_values_in(owner)
+    parts = attributes_of(owner).items()
+    return {f"{key}.{k}": v for key, part in parts for k, v in script_values_in(part).items()}
+
+
+@functools.cache
+def _names_of_ddp() -> frozenset[str]:
+    """Return the names that the methods of DDP use, and those that each module has."""
+    methods = (method for base in DistributedDataParallel.__mro__ for method in vars(base).values())
+    names = set(vars(nn.Module()))
+    for method in methods:
+        while isinstance(method, FunctionType):
+            names.update(method.__code__.co_names)
+            method = vars(method).get("__wrapped__")
+    return frozenset(names)
+
+
+def _package_of(code: Any) -> str:
+    """Return the package of a function, a class or the class of another object."""
+    while isinstance(code, (MethodType, functools.partial)):
+        code = code.__func__ if isinstance(code, MethodType) else code.func
+    named = code if issubclass(type(code), CODE) else type(code)
+    return str(getattr(named, "__module__", "")).partition(".")[0]
+
+
+def _is_open(code: Any) -> bool:
+    """Return whether code may have variables of the script."""
+    if isinstance(code, ModuleType) or _package_of(code) in _LIBRARIES:
+        return False
+    if not isinstance(code, FunctionType):
+        return True
+    values = variables_of(code)
+    defaults = [*(values.pop("__defaults__") or ()), *(values.pop("__kwdefaults__") or {}).values()]
+    has_variables = {*values, *code.__code__.co_freevars} - {"__class__"}
+    is_decorated = str(code.__globals__.get("__name__")).partition(".")[0] in _LIBRARIES
+    return not is_decorated and (bool(has_variables) or not all(map(is_constant, defaults)))
+
+
+def _open_code(code: Iterable[tuple[str, Any]], classifier: Classifier) -> dict[str, Any]:
+    """Return each of these functions, classes and hooks once, if it may have variables."""
+    found: dict[int, tuple[str, Any]] = {}
+    for path, value in {id(value): (path, value) for path, value in reversed(list(code))}.values():
+        while classifier.classify(value) == IS_CODE and "__wrapped__" in attributes_of(value):
+            value = value.__wrapped__  # the decorator of a library, such as `torch.no_grad()`
+        is_class = isinstance(value, type)
+        for part in value.__mro__ if is_class else [value]:
+            if classifier.classify(part).is_entered:
+                found.setdefault(id(part), (part.__qualname__ if is_class else path, part))
+    return dict(found.values())
+
+
+# ---------------------------------------------------------------- hooks
+
+
+class _Hooks:
+    """The hooks of the script on the modules, their parameters and the optimizers.
+
+    Attributes:
+        first, last: the first and the newest result of `read`.
+    """
+
+    def __init__(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
+        owners = {name: value for name, value in objects.items() if isinstance(value, Optimizer)}
+        holders: list[tuple[str, Any]] = [*owners.items()]
+        holders += [(type(module).__name__, module) for module in ddp.modules()]
+        for name, value in objects.items():
+            holders += submodules(value, name).items() if isinstance(value, nn.Module) else ()
+        tables = [(path, table) for path, owner in holders for table in hook_tables(owner)]
+        tables += [("nn.Module", table) for table in global_hooks()]
+        self._paths = [path for path, _ in tables]
+        self._paths += [path for path, param in params.items() for _ in tensor_hooks(param)]
+        self._tables, self._params = [table for _, table in tables], list(params.values())
+        self._handles: list[int] | None = None
+        self.first = self.read()
+
+    def read(self) -> dict[str, list[Any]]:
+        """Return the hooks by path. Python loops over them only if one was added or removed."""
+        tables = [*self._tables, *chain.from_iterable(map(tensor_hooks, self._params))]
+        if (handles := list(chain.from_iterable(filter(None, tables)))) != self._handles:
+            self._handles = handles
+            self.last: dict[str, list[Any]] = {}
+            for path, table in zip(self._paths, tables, strict=True):
+                for hook in list(table.values()) if table else ():
+                    if _package_of(hook) not in _LIBRARIES:
+                        self.last.setdefault(f"{path}.<hooks>", []).append(hook)
+        return self.last
+
+    def code(self) -> list[tuple[str, Any]]:
+        """Return the first hooks, each after its path."""
+        items = self.first.items()
+        return [(f"{path}.{i}", hook) for path, hooks in items for i, hook in enumerate(hooks)]
+
+
+def _differing(old: Mapping[str, list[Any]], new: Mapping[str, list[Any]]) -> set[str]:
+    return (
+        set() if old is new else {path for path in {*old, *new} if old.get(path) != new.get(path)}
+    )
