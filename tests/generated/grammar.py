@@ -197,6 +197,15 @@ class Keeper(resilient.Protectable):
 
 keeper = Keeper()
 keeper.tally = first"""
+_FORGETFUL = """
+class Keeper:
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+keeper = Keeper()"""
 _WITH_SLOTS = 'class Keeper:\n    __slots__ = ("tally",)\n\nkeeper = Keeper()'
 _DEEP = "keeper = part = Plain()\nfor _ in range(5):\n    part.a = Plain()\n    part = part.a"
 _SCHEDULER = "keeper = torch.optim.lr_scheduler.StepLR(optimizer, 100)"
@@ -234,6 +243,11 @@ HOLDERS = {
     "object in a module": _attribute(
         "net.tally_box.value", "net.tally_box = Plain()", is_in_model=True
     ),
+    "class attribute": _attribute("Net.tally", is_in_model=True),
+    "closure": _attribute("tally[0]", "tally = [None]\nnet.read = lambda: tally", is_in_model=True),
+    "parameter attribute": _attribute('optimizer.param_groups[0]["params"][0].tally'),
+    "wrapper attribute": _attribute("model.tally"),
+    "forgotten attribute": _attribute("keeper.tally", _FORGETFUL),
     "object attribute": _attribute("keeper.tally", "keeper = Plain()"),
     "private object attribute": _attribute("keeper._tally", "keeper = Plain()"),
     "deep attribute": _attribute("keeper.a.a.a.a.a.tally", _DEEP),

@@ -20,6 +20,7 @@ EQUAL, REFUSED, NAMED = RIGHT = "equal", "refused", "named"
 SILENT, NOT_EXACT, FAILED = "silently different", "not exact", "failed"
 
 _IN_MODULE = ("module attribute", "private module attribute", "module cache", "object in a module")
+_OUTSIDE = ("class attribute", "closure", "parameter attribute", "wrapper attribute")
 
 
 def _may_interrupt_write(script: Script) -> bool:
@@ -33,6 +34,8 @@ def _is_in_section(script: Script) -> bool:
 
 EXCUSES: dict[str, Callable[[Script], bool]] = {
     "a checkpoint has no format for this type": lambda s: s.kind in ("Fraction", "bytearray"),
+    "no protected object has the value": lambda s: s.holder in _OUTSIDE,
+    "a state_dict() decides what is restored": lambda s: s.holder == "forgotten attribute",
     "an interrupted section does not run again": _is_in_section,
     "a module copies only small attributes": lambda s: (
         s.holder in _IN_MODULE and (s.is_large or (s.kind == "list of lists" and s.size > 2048))
