@@ -1,39 +1,35 @@
-"""Checksums of tensors, which depend only on their bits, and not on the device or the strides."""
+"""Checksums of tensors, which depend only on their bits, and not on the device or the strides.
+
+Torch has no hash that depends on the order of the elements. So a device adds them up in rows and in
+columns; see `sums_of`. If no device has to compute the same number, the host uses `hash_of`.
+"""
 
 from __future__ import annotations
 
 import ctypes
-import hashlib
 import io
-from collections.abc import Sequence
 from typing import Any
 
 import numpy
 import torch
+import xxhash
 from torch import Tensor
 
 from resilient.state.encoding import Node, pack
 from resilient.state.snapshot import Tensors, local_of
 
-NUM_SUMS = 251
-"""The number of sums in the checksum of a tensor. It is a prime, because memory faults often repeat
-at a distance that is a power of two."""
+WIDTH = 1021
+"""The number of columns in `sums_of`. It is a prime, because the rows of a weight and the distances
+between faults of the memory are often powers of two."""
 
 NUM_SAMPLES = 1024
 """The number of elements in the sample of a large tensor, approximately."""
 
-_FEW_ROWS = 8
+_FEW_ROWS = 64
 
 
-def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[str, int]:
-    """Return a checksum of each tensor. The device of the tensor does most of the work.
-
-    The 64-bit words of a tensor are read as a matrix, and each column is added up. So two changes
-    can cancel each other only if they are in the same column.
-
-    Args:
-        widths: the numbers of columns. The tensor is read once for each of them.
-    """
+def checksums_of(tensors: Tensors) -> dict[str, int]:
+    """Return a checksum of each tensor. The device of the tensor does most of the work."""
     by_device: dict[torch.device, dict[str, Tensor]] = {}
     for name, tensor in tensors.items():
         data = local_of(tensor).to_dense().contiguous().view(-1)
@@ -41,37 +37,50 @@ def checksums_of(tensors: Tensors, widths: Sequence[int] = (NUM_SUMS,)) -> dict[
         data = data.as_strided(data.shape, (1,)).view(torch.uint8)
         if data.numel() % 8 or data.storage_offset() % 8:
             data = torch.cat([data, data.new_zeros(-data.numel() % 8)])
-        words = data.view(torch.int64)
-        if len(words) > sum(widths):  # else the words are their own sums
-            words = torch.cat([column_sums(words, its) for its in widths])
-        by_device.setdefault(data.device, {})[name] = words
+        sums = sums_of(data.view(torch.int64))
+        by_device.setdefault(data.device, {})[name] = torch.cat(sums) if sums[1:] else sums[0]
     found: dict[str, int] = {}
     for by_name in by_device.values():  # wait for each device only once
-        sums = io.BytesIO(torch.cat(list(by_name.values())).cpu().numpy().tobytes())
-        found |= {name: digest_of(sums.read(its.nbytes)) for name, its in by_name.items()}
+        stream = io.BytesIO(torch.cat(list(by_name.values())).cpu().numpy().tobytes())
+        found |= {name: digest_of(stream.read(words.nbytes)) for name, words in by_name.items()}
     return found
 
 
-def column_sums(words: Tensor, width: int) -> Tensor:
-    """Return the sums of the columns if the 64-bit words are read as a matrix with this width."""
-    num_rows, num_left = divmod(len(words), width)
-    rows = (words[num_left:] if num_left else words).view(num_rows, width)
-    is_large = words.is_cpu and type(words) is Tensor and num_rows > _FEW_ROWS**2
-    sums = _sum_with_numpy(rows) if is_large else rows.sum(0)
-    if num_left:
-        sums[:num_left].add_(words[:num_left])
-    return sums
+def sums_of(words: Tensor) -> list[Tensor]:
+    """Return a few thousand words that change if up to three of these 64-bit words do.
+
+    The words are read as a matrix with `WIDTH` columns. The result has the sum of each column, a
+    view of the words after the last whole row, and the same for the sums of the rows. More changes
+    escape only if they cancel each other exactly, both in their columns and in their rows. This is
+    a product code (Elias, "Error-free coding", 1954). It reads the words twice.
+    """
+    num_rows, num_left = divmod(len(words), WIDTH)
+    if num_rows < 2:
+        return [words]
+    most, rest = words.split_with_sizes((num_rows * WIDTH, num_left))
+    matrix: Any = most.view(num_rows, WIDTH)
+    if is_in_host_memory(words) and num_rows > _FEW_ROWS:  # NumPy is three times as fast
+        matrix = numpy.frombuffer(_memory_of(most), numpy.int64).reshape(num_rows, WIDTH)
+        return [torch.from_numpy(matrix.sum(0)), rest, *sums_of(torch.from_numpy(matrix.sum(1)))]
+    return [matrix.sum(0), rest, *sums_of(matrix.sum(1))]
 
 
-def _sum_with_numpy(rows: Tensor) -> Tensor:
-    """Return `rows.sum(0)`. On one core, NumPy is three times as fast if the rows are long."""
-    # After `rows.numpy()`, the storage could neither be marked nor enter an arena.
-    address = rows.const_data_ptr()  # type: ignore[attr-defined]
-    data: Any = (ctypes.c_int64 * rows.numel()).from_address(address)
-    matrix, width = numpy.frombuffer(data, numpy.int64).reshape(rows.shape), rows.size(1)
-    rest, most = numpy.split(matrix, [len(matrix) % _FEW_ROWS])
-    few = most.reshape(-1, _FEW_ROWS * width).sum(0).reshape(-1, width)
-    return torch.from_numpy(few.sum(0) + rest.sum(0))
+def hash_of(data: Any) -> bytes:
+    """Return the 16 bytes of XXH3 for a buffer, or for a contiguous tensor in host memory."""
+    state = xxhash.xxh3_128()
+    state.update(_memory_of(data) if isinstance(data, Tensor) else data)  # this releases the GIL
+    return state.digest()
+
+
+def is_in_host_memory(tensor: Tensor) -> bool:
+    """Return whether the host can read the elements of a detached tensor at its address."""
+    return tensor.is_cpu and type(tensor) is Tensor
+
+
+def _memory_of(tensor: Tensor) -> Any:
+    # After `tensor.numpy()`, the storage could neither be marked nor enter an arena.
+    address = tensor.const_data_ptr()  # type: ignore[attr-defined]
+    return (ctypes.c_char * tensor.nbytes).from_address(address)
 
 
 def checksum(tensor: Tensor) -> int:
@@ -92,7 +101,7 @@ def sample_of(tensor: Tensor) -> Tensor:
 
 def digest_of(data: bytes) -> int:
     """Return a hash of the bytes that fits into a signed 64-bit integer."""
-    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
+    return int.from_bytes(xxhash.xxh3_64_digest(data), "little", signed=True)
 
 
 def id_of(data: bytes) -> int:

@@ -2,13 +2,11 @@
 
 **Only the bytes show every write.** A version counter misses a write through `.data`, and a fused
 kernel. A copy-on-write mark misses everybody who has taken the address before: a view of NumPy or
-DLPack, a C++ extension, a CUDA graph or another process. So the watch reads each tensor once, on
-its device, and keeps a checksum there. It waits for the device only when somebody asks.
+DLPack, a C++ extension, a CUDA graph or another process. So the watch reads each tensor on its
+device, and keeps a checksum there. It waits for the device only when somebody asks.
 
-The checksum reads the 64-bit words of a tensor as a matrix with `WIDTH` columns. It consists of the
-sum of each column, and of the bytes after the last whole row. So it shows each change of one
-element, and each change within 8 kB. Several changes escape it only if they cancel each other
-exactly in every column, as two words do that are exchanged at a multiple of `WIDTH`.
+The checksum of a tensor in host memory is a hash with 128 bits. That of a tensor on a device, and
+of its copies on the host, consists of sums; see fingerprint.py.
 """
 
 from __future__ import annotations
@@ -19,13 +17,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.state.fingerprint import column_sums
+from resilient.state.fingerprint import WIDTH, hash_of, is_in_host_memory, sums_of
 from resilient.state.snapshot import ToHost, local_of
-
-WIDTH = 1021
-"""The number of columns. It is a prime, because the rows of a weight are often powers of two."""
-
-_ROW_BYTES = 8 * WIDTH
 
 
 class _WatchedTensor(NamedTuple):
@@ -33,11 +26,13 @@ class _WatchedTensor(NamedTuple):
 
     Attributes:
         order: its dimensions in the order in which they were read, or () for the usual one.
+        is_hashed: its checksum is a hash, and not sums.
     """
 
     dtype: torch.dtype
     shape: torch.Size
     order: tuple[int, ...]
+    is_hashed: bool
     device: torch.device
     start: int
     end: int
@@ -46,7 +41,7 @@ class _WatchedTensor(NamedTuple):
 class WriteWatch:
     """The checksums of some tensors at one moment. It keeps no tensor alive.
 
-    A device reads its tensors in the order of its current stream. The checksums take at most 16 kB
+    A device reads its tensors in the order of its current stream. The checksums take at most 48 kB
     of its memory for each tensor.
 
     Attributes:
@@ -54,7 +49,7 @@ class WriteWatch:
 
     Args:
         tensors: by name. Of a DTensor, the part on this rank is watched.
-        like: read the dimensions of each tensor in the same order as this watch has done.
+        like: read each tensor in the same way as this watch has done.
     """
 
     def __init__(self, tensors: Mapping[str, Tensor], like: WriteWatch | None = None) -> None:
@@ -63,12 +58,13 @@ class WriteWatch:
         ends: dict[torch.device, int] = {}
         for name in sorted(tensors):
             local = local_of(tensors[name])
-            order = _order_of(local) if like is None else like._places[name].order
-            device, checksum = local.device, _checksum_of(local, order)
+            way = _way_of(local) if like is None else like._places[name][2:4]
+            checksum = _checksum_of(local, *way)
+            device = checksum[0].device
             pieces.setdefault(device, []).extend(checksum)
             start = ends.get(device, 0)
             end = ends[device] = start + sum(map(Tensor.numel, checksum))
-            self._places[name] = _WatchedTensor(local.dtype, local.shape, order, device, start, end)
+            self._places[name] = _WatchedTensor(local.dtype, local.shape, *way, device, start, end)
         self.on_devices = {device: torch.cat(some) for device, some in pieces.items()}
         self._sums = dict(self.on_devices)
         self._to_host = ToHost()
@@ -79,14 +75,14 @@ class WriteWatch:
     def place_of(self, name: str, local: Tensor) -> tuple[int, int] | None:
         """Return the start and the end of a checksum in `on_devices`, if a new watch would read
         this tensor in the same way as this watch has read its namesake."""
-        place, form = self._places.get(name), (local.dtype, local.shape, _order_of(local))
-        return place[-2:] if place and place[:4] == (*form, local.device) else None
+        place, form = self._places.get(name), (local.dtype, local.shape, *_way_of(local))
+        return place[-2:] if place and place[:5] == (*form, local.device) else None
 
     def written(self, tensors: Mapping[str, Tensor]) -> set[str]:
         """Return the names of those tensors that do not have the bits of their watched namesakes.
 
-        They may be copies, with other strides and on another device. This reads each of them once,
-        and waits for the devices.
+        They may be copies, with other strides and on another device. This reads each of them, and
+        waits for the devices.
         """
         if not tensors:
             return set()
@@ -127,32 +123,34 @@ class WriteWatch:
         return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
 
     def digest(self) -> bytes:
-        """Return at most 16 kB for each device, which replicas have in common. This waits."""
-        pieces = (torch.cat(_checksum_of(sums, ())) for sums in self._sums.values())
+        """Return a few kB for each device, which replicas have in common. This waits."""
+        pieces = (
+            torch.cat(_checksum_of(sums, *_way_of(sums))) for sums in self.on_devices.values()
+        )
         return b"".join(piece.cpu().numpy().tobytes() for piece in pieces)
 
 
-def _order_of(tensor: Tensor) -> tuple[int, ...]:
-    """Return the order of the dimensions in memory, in which a dense tensor needs no copy."""
-    if tensor.is_contiguous():
-        return ()
-    return tuple(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
+def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:
+    """Return `order` and `is_hashed`. In the order of its memory, a dense tensor needs no copy."""
+    dims = () if tensor.is_contiguous() else range(tensor.ndim)
+    return tuple(sorted(dims, key=tensor.stride, reverse=True)), is_in_host_memory(tensor)
 
 
-def _checksum_of(tensor: Tensor, order: tuple[int, ...]) -> tuple[Tensor, ...]:
-    """Return the pieces of a checksum, as tensors of bytes on the device of this tensor."""
+def _checksum_of(tensor: Tensor, order: tuple[int, ...], is_hashed: bool) -> tuple[Tensor, ...]:
+    """Return the pieces of a checksum, as tensors of bytes. Sums stay on their device."""
     if not tensor.numel() or not tensor.untyped_storage().nbytes():  # a script may free the memory
         return (tensor.new_empty(0, dtype=torch.uint8),)
     dense = (tensor.permute(order) if order else tensor).contiguous()
     if dense.is_conj() or dense.is_neg():
         dense = dense.resolve_conj().resolve_neg()
+    if is_hashed:
+        return (torch.frombuffer(bytearray(hash_of(dense.cpu())), dtype=torch.uint8),)
     data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
-    num_rows, num_left = divmod(data.numel(), _ROW_BYTES)
-    if num_rows < 2:
+    if len(data) < 2 * 8 * WIDTH:
         return (data,)
-    rows, rest = data.split_with_sizes((num_rows * _ROW_BYTES, num_left))
-    if rows.storage_offset() % 8:  # torch cannot read words there
-        rows = rows.clone()
-    # A view of the rest would keep a temporary copy of the whole tensor alive.
-    rest = rest if tensor.is_contiguous() else rest.clone()
-    return column_sums(rows.view(torch.int64), WIDTH).view(torch.uint8), rest
+    words, rest = data.split_with_sizes((len(data) - len(data) % 8, len(data) % 8))
+    if is_copied := words.storage_offset() % 8:  # torch cannot read words there
+        words = words.clone()
+    pieces = *(sums.view(torch.uint8) for sums in sums_of(words.view(torch.int64))), rest
+    # A view would keep a temporary copy of the whole tensor alive.
+    return pieces if dense is tensor and not is_copied else (torch.cat(pieces),)

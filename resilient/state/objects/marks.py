@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 import random
-import zlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, compress
@@ -24,7 +23,7 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor, nn
 
-from resilient.state.fingerprint import checksums_of
+from resilient.state.fingerprint import checksums_of, hash_of
 from resilient.state.objects.walk import (
     ATOMS,
     CONTAINERS,
@@ -258,16 +257,14 @@ def _content_of(value: Any) -> Any:
     if isinstance(value, numpy.ndarray):
         data = numpy.ascontiguousarray(without_repeats(value)).reshape(-1)
         is_plain = not data.dtype.hasobject and data.size
-        return value.dtype, value.shape, zlib.crc32(data.view("u1").data if is_plain else b"")
+        return value.dtype, value.shape, hash_of(data.view("u1").data if is_plain else b"")
     if isinstance(value, numpy.random.Generator):
         return repr(value.bit_generator.state)
     if isinstance(value, numpy.random.RandomState):
         return repr(value.get_state(legacy=False))
     if isinstance(value, random.Random):
         return random.Random.getstate(value)
-    return zlib.crc32(
-        value.get_state().numpy().data if isinstance(value, torch.Generator) else value
-    )
+    return hash_of(value.get_state().numpy().data if isinstance(value, torch.Generator) else value)
 
 
 def _checksums(tensors: list[Tensor]) -> dict[str, int]:

@@ -22,11 +22,6 @@ from resilient.state.fingerprint import checksums_of, id_of
 from resilient.state.manifest import Entry
 from resilient.state.parts import Part
 
-_WIDTHS = 509, 521, 523
-"""The usual checksum misses about one in 500 exchanges of two values, as in a mask for pruning.
-With these three primes, two changes cancel each other only at a multiple of their product: 1.1
-GB."""
-
 
 class FrozenParameters:
     """Knows which untrained parameters have changed in this process.
@@ -45,9 +40,7 @@ class FrozenParameters:
         untrained = {name for name, its in entries.items() if its.is_frozen}
         if manifest.frozen_id or not untrained:
             return part
-        sums = checksums_of(
-            {name: part.tensors[name] for name in untrained - self._changed}, _WIDTHS
-        )
+        sums = checksums_of({name: part.tensors[name] for name in untrained - self._changed})
         old, new = self._checksums, {(name, entries[name]): its for name, its in sums.items()}
         self._changed |= {
             name for name, entry in old.keys() & new if old[name, entry] != sums[name]

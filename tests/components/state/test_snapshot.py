@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from resilient.state import snapshot
-from resilient.state.fingerprint import checksum, column_sums
+from resilient.state.fingerprint import WIDTH, checksum, sums_of
 from resilient.state.snapshot import ToHost, same_bits
 
 
@@ -102,7 +102,8 @@ def test_one_changed_element_is_found_at_any_alignment(
 
 
 @pytest.mark.parametrize("num_rows", [3, 72, 101])
-def test_column_sums_are_those_of_torch_and_leave_the_storage_alone(num_rows):
-    words = torch.randint(-(2**63), 2**63 - 1, (251 * num_rows + 2,))[2:]
-    assert torch.equal(column_sums(words, 251), words.view(-1, 251).sum(0))
+def test_the_sums_are_those_of_torch_and_leave_the_storage_alone(num_rows):
+    words = torch.randint(-(2**63), 2**63 - 1, (WIDTH * num_rows + 2,))[2:]
+    matrix = words.view(-1, WIDTH)
+    assert torch.equal(torch.cat(sums_of(words)), torch.cat([matrix.sum(0), matrix.sum(1)]))
     assert words.untyped_storage().resizable()

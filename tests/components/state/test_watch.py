@@ -8,7 +8,8 @@ import pytest
 import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
-from resilient.state.watch import WIDTH, WriteWatch
+from resilient.state.fingerprint import WIDTH, checksum
+from resilient.state.watch import WriteWatch
 from tests.components.state.passes import Passes
 
 ROW = 2 * WIDTH  # elements of float32
@@ -26,6 +27,21 @@ FORMS = {
     "channels last": lambda: torch.rand(32, 32, 3, 3).to(memory_format=torch.channels_last),
     "with gaps": lambda: torch.rand(200, 400)[:, ::2],
 }
+
+
+@pytest.fixture(autouse=True, params=["hash", "sums"])
+def each_kind_of_checksum(request, monkeypatch):
+    if request.param == "sums":  # as on a device
+        monkeypatch.setattr("resilient.state.watch.is_in_host_memory", lambda tensor: False)
+
+
+@pytest.mark.parametrize("distance", [1, WIDTH, 3 * WIDTH, WIDTH**2])
+def test_two_changes_do_not_cancel_each_other(distance):
+    tensor, pair = torch.arange(2 * WIDTH**2 + 5, dtype=torch.float64), [7, 7 + distance]
+    watch, first, old = WriteWatch({"x": tensor}), checksum(tensor), tensor[pair]
+    for new in old.flip(0), -old:
+        tensor[pair] = new
+        assert watch.written({"x": tensor}) and checksum(tensor) != first
 
 
 @pytest.mark.parametrize("form", FORMS)
