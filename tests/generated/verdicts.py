@@ -52,6 +52,9 @@ EXCUSES: dict[str, Callable[[Script], bool]] = {
     "the ranks must agree on a value that is not sharded": lambda s: (
         s.writer >= 0 and s.layout == "FSDP2" and s.holder == "Protectable tensor"
     ),
+    "an optimizer would train a replaced parameter only after a fault": lambda s: (
+        (s.holder, s.means) == ("frozen parameter", "rebinding") and not s.is_undone
+    ),
     "a parameter is changed before the first batch": lambda s: (
         s.place == "before batches"
         and s.first_step < NUM_STEPS_IN_EPOCH

@@ -46,6 +46,7 @@ class CarriedGradients:
         self.carried: dict[str, str] = {}
         self._optimizers = [value for value in objects if isinstance(value, Optimizer)]
         self._open: dict[str, Tensor] = {}  # the parameters whose witness is not cleared yet
+        self._last: set[str] = set()  # the newest result of `commit`
         self._watching = ExitStack()
         self._num_commits, self._has_looked = 0, False
         self.follow(params)
@@ -66,23 +67,25 @@ class CarriedGradients:
     def commit(self) -> Iterable[str]:
         """Return the paths of the witnesses that have a content at the end of a step.
 
-        A gradient is read only if it is older than this step, because it may then have been cleared
-        in place. Only this waits for the device.
+        Reading a gradient waits for the device. So this happens only if the script may have cleared
+        it in place: it is older than this step, or the last one was empty.
         """
         self._judge(None)
         self._num_commits += 1
-        is_early, found = self._num_commits <= _NUM_WATCHED_STEPS, {}
+        found = {}
         for params in self._groups.values():
             has_gradient = map(is_not, map(attrgetter("grad"), params.values()), repeat(None))
             for path, param in compress(params.items(), has_gradient):
                 grad: Any = param.grad
                 if grad.layout is not torch.strided:
                     continue
-                if not (is_early or _WAS_SEEN in vars(grad)) or _has_content(param):
+                is_new = path in self._last and _WAS_SEEN not in vars(grad)
+                if is_new or _has_content(param):
                     found[path] = param
                 vars(grad)[_WAS_SEEN] = True
                 break
-        if is_early:
+        self._last = set(found)
+        if self._num_commits <= _NUM_WATCHED_STEPS:
             self._watch(found)
         return found
 
@@ -128,6 +131,5 @@ def _has_content(param: Tensor) -> bool:
         return False
     if grad.is_cuda and torch.cuda.is_current_stream_capturing():
         return False
-    return bool(
-        grad.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8).any()
-    )
+    numbers = torch.view_as_real(grad.resolve_conj()) if grad.is_complex() else grad
+    return bool(numbers.detach().view(getattr(torch, f"int{8 * numbers.itemsize}")).any())

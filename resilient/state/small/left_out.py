@@ -102,8 +102,7 @@ class LeftOutValues:
         classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))
         declaring = {name: value for name, value in objects.items() if _declares_state(value)}
         self._declaring = _Watched(declaring, classifier)
-        # The framework of a shard keeps its own things in the parameters and in their gradients.
-        params = {} if shards_in(objects) else _parameters_in(objects)
+        params = _parameters_in(objects)
         self._hooks = _Hooks(objects, params)
         self._gradients = CarriedGradients(params, objects.values())
         code = [item for watch in (*kept, self._declaring) for item in watch.code()]
@@ -121,9 +120,11 @@ class LeftOutValues:
         self.unsaved = Unsaved()
 
     def follow_modules(self) -> None:
-        """Watch the gradients of the parameters that the optimizers have now."""
-        if not shards_in(self._objects):
-            self._gradients.follow(_parameters_in(self._objects))
+        """Watch the parameters and the submodules that the objects have now."""
+        params = _parameters_in(self._objects)
+        self._gradients.follow(params)
+        self._hooks.follow(self._objects, params)
+        self._watches[IN_PARAMETER].follow(params)
 
     def close(self) -> None:
         self._gradients.close()
@@ -188,6 +189,11 @@ class _Watched(AttributeWatch):
         self._classifier, self._read, self._is_ignored = classifier, read, is_ignored
         self._begin_watch()
 
+    def follow(self, owners: Mapping[str, Any]) -> None:
+        """Compare the values of these owners with the first ones of their namesakes."""
+        self.owners = dict(owners)
+        self._list_attributes()
+
     def _find_all(self) -> dict[tuple[str, str], Any]:
         return {k: v for k, v in super()._find_all().items() if not self._is_ignored(k[1])}
 
@@ -214,7 +220,8 @@ def _declares_state(value: Any) -> bool:
 def _parameters_in(objects: Mapping[str, Any]) -> dict[str, Tensor]:
     """Return each parameter of the modules and of the optimizers under one path."""
     found: dict[int, tuple[str, Tensor]] = {}
-    for name, value in objects.items():
+    # The framework of a shard keeps its own things in the parameters and in their gradients.
+    for name, value in () if shards_in(objects) else objects.items():
         if isinstance(value, nn.Module):
             found |= {id(param): (f"{name}.{path}", param) for path, param in parameters_in(value)}
         elif isinstance(value, Optimizer):
@@ -300,8 +307,12 @@ class _Hooks:
     """
 
     def __init__(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
-        owners = {name: value for name, value in objects.items() if isinstance(value, Optimizer)}
-        holders: list[tuple[str, Any]] = [*owners.items()]
+        self.follow(objects, params)
+        self.first = self.read()
+
+    def follow(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
+        """Find the dictionaries in which torch keeps the hooks."""
+        holders = [item for item in objects.items() if isinstance(item[1], Optimizer)]
         holders += [(type(module).__name__, module) for module in ddp.modules()]
         for name, value in objects.items():
             holders += submodules(value, name).items() if isinstance(value, nn.Module) else ()
@@ -311,7 +322,6 @@ class _Hooks:
         self._paths += [path for path, param in params.items() for _ in tensor_hooks(param)]
         self._tables, self._params = [table for _, table in tables], list(params.values())
         self._handles: list[int] | None = None
-        self.first = self.read()
 
     def read(self) -> dict[str, list[Any]]:
         """Return the hooks by path. Python loops over them only if one was added or removed."""

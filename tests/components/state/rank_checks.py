@@ -365,6 +365,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     for step in range(1, 6):
         model.weight.grad = torch.ones(512, 512)
         optimizer.step()
+        optimizer.zero_grad()
         protected.commit(step)
     expected = [_bits(its.clone()) for its in protected.live.tensors().values()]
     protected.state_copies()
@@ -383,9 +384,9 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     wanted = (0, 3, 0) if rank == 2 else (1.5, 0, 0)
     shares = [its / model.weight.nbytes for its in (sent, received, copied)]
     assert shares == pytest.approx(wanted, abs=0.07)
-    # The watch reads with NumPy, so torch sees only its checksums, and the step counter.
-    assert passes.num_read < 0.3 and passes.num_written < 0.01
-    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.3)  # and the checksums
+    # The watch reads with xxhash, so torch sees only its checksums, and the step counter.
+    assert passes.num_read < 0.05 and passes.num_written < 0.01
+    assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.05)
 
 
 def generators_come_late(rank: int, world_size: int, directory: Path) -> None:

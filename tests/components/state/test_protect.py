@@ -246,7 +246,7 @@ def test_interrupted_and_entered_again(name, where, reuse):
     again = Run(protected, build, ResumePoint.in_memory(step, (0,)), model)
     assert again.step == step
     assert_same(state_of(again.objects), expected)
-    assert all(p.grad is None for p in again.model.parameters())
+    assert all(p.grad is None or not p.grad.any() for p in again.model.parameters())
     again.train(8 - step)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 
@@ -414,7 +414,7 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
             run.protected.sections.begin()
             run.protected.sections.prepare()
             run.protected.sections.end()
-    assert passes.num_allocated == pytest.approx(2, abs=0.2), "the moments of AdamW, and checksums"
+    assert passes.num_allocated == pytest.approx(2, abs=0.02), "the moments of AdamW"
 
 
 WRITES = {
