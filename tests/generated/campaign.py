@@ -11,15 +11,18 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
+import multiprocessing.connection
 import os
 import shlex
+import signal
 import tempfile
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from resilient_run.zygote.zygote import die_with_parent
 from tests.generated.grammar import MEANS, Script, draw, text_of
 from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, judge
 from tests.support.seeds import SEED
@@ -28,6 +31,7 @@ NUM_SEEDS = 1_000_000  # for each value of RESILIENT_SEED
 FIRST_SEED = SEED * NUM_SEEDS
 NUM_SCRIPTS_IN_PROCESS = 500
 """The processes are renewed after this many scripts, because each life leaves some memory."""
+INTERRUPTS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Report(NamedTuple):
@@ -46,6 +50,8 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
     from tests.generated.agent import Broken, ScriptRun  # they import torch
     from tests.generated.ranks import RankProcess
 
+    # A thread of gloo spins if it has displaced the thread that woke it. This policy lets it wait.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     pending = list(reversed(scripts))
     while pending:
         with ExitStack() as stack:
@@ -68,6 +74,45 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
                 yield Report(script, *verdict, output, seen.source, seen.num_races)
                 if verdict.outcome not in (EQUAL, REFUSED) and MEANS[script.means].is_kept:
                     break  # the script may have written to memory that was freed
+
+
+def run_on_cores(
+    scripts: Sequence[Script], device: str, cores: Sequence[int]
+) -> Generator[Report, None, None]:
+    """Give each core a share of the scripts, and yield the reports as they come."""
+    parent, context = os.getpid(), multiprocessing.get_context("fork")
+
+    def run_share(share: Sequence[Script], core: int, pipe: Any) -> None:
+        die_with_parent(parent)
+        os.setpgid(0, 0)  # Ctrl-C must not reach a script, or it would count as wrong
+        if len(cores) > 1:
+            os.sched_setaffinity(0, [core])
+        tempfile.tempdir = top
+        for report in run_scripts(share, device):
+            pipe.send_bytes(json.dumps(report).encode())
+
+    def end(process: Any, pipe: Any) -> None:
+        process.kill()
+        while os.read(pipe.fileno(), 1 << 16):
+            pass  # the ranks have the pipe, too, and may create files until they have died
+        process.join()
+
+    with tempfile.TemporaryDirectory(prefix="generated-") as top, ExitStack() as stack:
+        pipes = []
+        for index, core in enumerate(cores):
+            ours, theirs = context.Pipe(duplex=False)
+            share = scripts[index :: len(cores)]
+            with theirs:
+                (process := context.Process(target=run_share, args=(share, core, theirs))).start()
+            stack.callback(end, process, ours)
+            pipes.append(ours)
+        while pipes:
+            for pipe in multiprocessing.connection.wait(pipes):
+                try:
+                    choices, *rest = json.loads(pipe.recv_bytes())
+                    yield Report(Script(*choices), *rest)
+                except EOFError:
+                    pipes.remove(pipe)
 
 
 def answer_in_file(path: str, device: str) -> None:
@@ -132,6 +177,23 @@ def _scripts_of(options: argparse.Namespace) -> list[Script]:
 _BOOLS = ("True", "False")
 
 
+def _print_report(report: Report, options: argparse.Namespace) -> None:
+    if options.json:
+        print(json.dumps(report), file=options.json)
+    if options.show:
+        print(describe(report, options.device), flush=True)
+    elif report.outcome not in RIGHT:
+        script, why = report.script, report.evidence.partition("\n")[0]
+        choices = script.layout, script.holder, script.kind, script.means, script.place
+        print(f"seed {script.seed}: {report.outcome} ({'; '.join(choices)}) {why}", flush=True)
+
+
+def _interrupt(*_: object) -> None:
+    for number in INTERRUPTS:
+        signal.signal(number, lambda *_: None)  # a second signal must not stop the clean-up
+    raise KeyboardInterrupt
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         "python -m tests.generated", None, __doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -141,6 +203,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=FIRST_SEED, help="first seed")
     parser.add_argument("--seed", type=int, nargs="+", help="run only these seeds")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
+    parser.add_argument("--cores", type=int, help="scripts at a time (default: all cores; cuda: 1)")
     parser.add_argument("--where", **pairs, metavar="FIELD=A,B", help="leave out other seeds")
     parser.add_argument("--set", **pairs, metavar="FIELD=A", help="replace a choice")
     parser.add_argument("--by", nargs="+", default=[], metavar="FIELD", help="count by these")
@@ -154,16 +217,15 @@ def main() -> int:
     from tests.support.warm_server import import_once
 
     import_once()
-    reports = []
-    for report in run_scripts(scripts, options.device):
-        reports.append(report)
-        if options.json:
-            print(json.dumps(report), file=options.json)
-        if options.show:
-            print(describe(report, options.device))
-        elif report.outcome not in RIGHT:
-            script, why = report.script, report.evidence.partition("\n")[0]
-            choices = script.layout, script.holder, script.kind, script.means, script.place
-            print(f"seed {script.seed}: {report.outcome} ({'; '.join(choices)}) {why}", flush=True)
+    num_cores = options.cores or (len(scripts) if options.device == "cpu" else 1)
+    cores, reports = sorted(os.sched_getaffinity(0))[:num_cores], []
+    for number in INTERRUPTS:
+        signal.signal(number, _interrupt)
+    with suppress(KeyboardInterrupt), closing(run_on_cores(scripts, options.device, cores)) as run:
+        for report in run:
+            reports.append(report)
+            _print_report(report, options)
     print(summary(reports, options.by))
-    return int(not reports or any(report.outcome not in RIGHT for report in reports))
+    if num_left := len(scripts) - len(reports):
+        print(f"{num_left} scripts have not run")
+    return int(not reports or num_left > 0 or any(one.outcome not in RIGHT for one in reports))

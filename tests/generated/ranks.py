@@ -28,6 +28,7 @@ from typing import Any, NoReturn
 
 import torch
 
+from resilient import imports
 from resilient.checks.carried import CarriedVariables
 from resilient.devices import nccl
 from resilient.process.agent_client import AgentClient
@@ -202,6 +203,7 @@ class Lives:
             actions["fault"] = functools.partial(self._fault, order["completes_copies"])
         setattr(sys, inside.ACTIONS, actions)
         sys.path[0] = os.path.dirname(order["path"])
+        imports.begin_script()
         try:
             result = runpy.run_path(order["path"], run_name="__main__")["result"]
         finally:
