@@ -5,7 +5,7 @@ next step shows whether a script does. So some small gradients serve as *witness
 optimizer, and one for the parameters without an optimizer. A witness is carried if no backward pass
 finds it cleared before its optimizer steps.
 
-The first steps of a call look at the real gradients, so that the line comes early. After a restore,
+In the first steps of a call, all gradients are witnesses, so the line comes early. After a restore,
 each witness that had a content is filled with -0.0. Adding to this number changes no bit, and a
 decay keeps it, while `zero_()` does not.
 """
@@ -72,7 +72,7 @@ class CarriedGradients:
         """
         self._judge(None)
         self._num_commits += 1
-        found = {}
+        found = set()
         for params in self._groups.values():
             has_gradient = map(is_not, map(attrgetter("grad"), params.values()), repeat(None))
             for path, param in compress(params.items(), has_gradient):
@@ -81,12 +81,13 @@ class CarriedGradients:
                     continue
                 is_new = path in self._last and _WAS_SEEN not in vars(grad)
                 if is_new or _has_content(param):
-                    found[path] = param
+                    found.add(path)
                 vars(grad)[_WAS_SEEN] = True
                 break
-        self._last = set(found)
+        self._last = found
         if self._num_commits <= _NUM_WATCHED_STEPS:
-            self._watch(found)
+            items = (item for params in self._groups.values() for item in params.items())
+            self._watch({path: param for path, param in items if param.grad is not None})
         return found
 
     def expect(self, paths: Iterable[str]) -> None:

@@ -202,7 +202,9 @@ def test_carried_gradients_are_named_early_and_in_the_step_that_misses_them(habi
     new.take_over(old)
     train(new)
     new.state.detach(resets=False)
-    assert old.named == new.named == ["model.bias.grad"] * (habit in ("kept", "decayed"))
+    is_carried = habit in ("kept", "decayed")
+    assert old.named == ["model.bias.grad, model.weight.grad"] * is_carried
+    assert new.named == ["model.bias.grad"] * is_carried
     assert torch.autograd.backward is backward
 
 
