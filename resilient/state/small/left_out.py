@@ -53,6 +53,7 @@ from resilient.torch_private.tensors import (
     parameters_in,
     submodules,
     tensor_hooks,
+    unwrapped,
 )
 
 IN_THREAD = "a thread or a Fabric may use it at any time"
@@ -108,7 +109,7 @@ class LeftOutValues:
         code = [item for watch in (*kept, self._declaring) for item in watch.code()]
         code += [(name, type(value)) for name, value in objects.items()]
         with_code = classifier.with_code(_is_open)
-        wrappers = {type(module.module).__name__: module for module in ddp.modules()}
+        wrappers = _wrappers_of(objects)
         self._watches = {
             IN_THREAD: threads,
             IN_CODE: _Watched(_open_code([*code, *self._hooks.code()], with_code), with_code),
@@ -231,6 +232,18 @@ def _parameters_in(objects: Mapping[str, Any]) -> dict[str, Tensor]:
     return dict(found.values())
 
 
+def _wrappers_of(objects: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the DDP modules around the protected modules or their parts, by path."""
+    wrappers = {id(unwrapped(wrapper)): wrapper for wrapper in ddp.modules()}
+    return {
+        f"DDP({path})": wrappers[id(part)]
+        for name, value in objects.items()
+        if wrappers and isinstance(value, nn.Module)
+        for path, part in value.named_modules(prefix=name)
+        if id(part) in wrappers
+    }
+
+
 def _with_threads(objects: Mapping[str, Any], parts: Mapping[str, Any]) -> dict[str, Any]:
     """Return the objects of the process, and the objects that may get one at any time."""
     found = {path: part for path, part in parts.items() if is_of_process(part)}
@@ -313,7 +326,7 @@ class _Hooks:
     def follow(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
         """Find the dictionaries in which torch keeps the hooks."""
         holders = [item for item in objects.items() if isinstance(item[1], Optimizer)]
-        holders += [(type(module).__name__, module) for module in ddp.modules()]
+        holders += _wrappers_of(objects).items()
         for name, value in objects.items():
             holders += submodules(value, name).items() if isinstance(value, nn.Module) else ()
         tables = [(path, table) for path, owner in holders for table in hook_tables(owner)]

@@ -6,6 +6,7 @@ import functools
 import re
 import sys
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -14,6 +15,8 @@ from torch.nn.utils import prune
 
 import resilient
 from resilient.state.small.rank_state import RankState
+from resilient.torch_private import ddp
+from tests.components.ranks import run_ranks
 from tests.components.state.test_rank_state import committed
 
 
@@ -111,6 +114,23 @@ def test_a_change_beside_the_protected_objects_is_named(path):
     CHANGES[path](call)
     call.state.commit(6)
     assert call.named == [path] and path in dict(call.state.fates())
+
+
+def named_in_wrappers(rank: int) -> list[str]:
+    models = {name: nn.Linear(2, 2) for name in ("first", "second")}
+    wrappers = list(map(nn.parallel.DistributedDataParallel, models.values()))
+    with mock.patch.object(ddp, "modules", lambda: wrappers):
+        call = Call(lambda call: models)
+    for wrapper in wrappers:
+        with wrapper.no_sync():
+            wrapper(torch.ones(2))
+        wrapper.count = 1
+    call.state.commit(1)
+    return call.named
+
+
+def test_only_the_attributes_that_the_script_gives_to_ddp_are_named(tmp_path):
+    assert run_ranks(tmp_path, 1, named_in_wrappers) == [["DDP(first).count, DDP(second).count"]]
 
 
 def test_protected_values_in_a_closure_and_hooks_of_one_step_need_no_line():
@@ -212,6 +232,7 @@ def test_a_commit_makes_no_call_for_each_module_or_parameter():
     def num_calls(num_layers: int) -> int:
         layers = nn.Sequential(*(nn.Linear(1, 1) for _ in range(num_layers)))
         call, events = Call(lambda call: {"layers": layers}), []
+        call.state.commit(3)
         call.state.commit(5)
         sys.setprofile(lambda frame, event, argument: events.append(event))
         call.state.commit(6)
