@@ -1,7 +1,7 @@
 """Names the variables that a training loop carries from step to step without protection.
 
 Such variables begin again after a fault. The check only reads. It may miss a variable, for example
-one that only a helper function changes. No promise of the runtime depends on it.
+one that only a method changes. setup/loop_changes.py names the global ones at a recovery.
 
 It looks at each loop of the script that is running. A variable is carried if the loop may read it
 before it sets it, which compilers call *live*, and if the loop changes it. The source shows
@@ -20,7 +20,8 @@ import re
 import traceback
 from collections import deque
 from collections.abc import Iterable
-from types import FrameType, GeneratorType, SimpleNamespace
+from contextlib import suppress
+from types import FrameType, FunctionType, GeneratorType, SimpleNamespace
 from typing import Any
 
 from numpy import ndarray
@@ -30,18 +31,20 @@ from resilient.checks.loop_source import (
     LiveVariables,
     Loop,
     Names,
-    is_written,
+    counted_in,
     loops_around,
     may_be_lost,
     only_logged,
     restarting,
     stored,
+    written_parts,
 )
 from resilient.imports import is_script_module
 from resilient.protocol.check_records import LOST_TENSORS
 from resilient.state.objects.marks import glance_at, has_tensors, ids_in, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
+from resilient.state.objects.walk import attributes_of, variables_of
 from resilient.torch_private.tensors import version_of
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace)
@@ -103,6 +106,7 @@ class CarriedVariables:
             place, assigned = f"{path}:{loop.lineno}", stored(loop)
             names = sorted(live.in_loops.get(loop, frozenset()) - logged & values.keys())
             for name in [name for name in names if id(values[name]) not in self._ids]:
+                self._look_into(values[name], place, set())
                 if name not in assigned:
                     self._note_if_changed(name, values[name], loop, place, made_late)
                 elif may_be_lost(function, name, loop, tree):
@@ -113,6 +117,32 @@ class CarriedVariables:
         used = live.in_bodies.get(loop, frozenset()) - logged
         if is_asking and (advice := restarting(loop, used)):
             self._counters.add(f"{place}: {advice}")
+
+    def _look_into(self, helper: Any, place: str, seen: set[int]) -> None:
+        """Note the variables that a function of the script counts up, or one that it calls."""
+        if type(helper) is not FunctionType or id(helper) in seen:
+            return
+        seen.add(id(helper))
+        if not is_script_module(helper.__globals__.get("__name__", "")):
+            return
+        code, values = helper.__code__, helper.__globals__ | variables_of(helper)
+        with suppress(SyntaxError, ValueError):  # the file has changed
+            tree = self._parse("".join(linecache.getlines(code.co_filename)))
+            function = loops_around(tree, max(line or 0 for *_, line in code.co_lines()))[0]
+            if function is not None and function.name == code.co_name:
+                for name in sorted(counted_in(function) & values.keys()):
+                    if id(values[name]) not in self._ids:
+                        self._carried.setdefault(name, (place, _FOR_VALUES))
+        for name in (*code.co_freevars, *code.co_names):
+            self._look_into(values.get(name), place, seen)
+
+    def _is_written(self, name: str, value: Any, loop: Loop) -> bool:
+        """Return whether the source changes an object, and not only a protected part of it."""
+        parts = value if type(value) is dict else attributes_of(value)
+        return any(
+            id(parts[key]) not in self._ids if key in parts else key is None or parts is not value
+            for key in written_parts(name, loop)
+        )
 
     def _note_if_changed(
         self, name: str, value: Any, loop: Loop, place: str, made_late: Names
@@ -138,7 +168,7 @@ class CarriedVariables:
         if issubclass(kind, nn.Module):
             own = [its for its in module_parts(value) if id(its) not in self._ids]
             mark = [version_of(its) for its in own if isinstance(its, nn.Parameter)]
-        elif self._is_open(value) and (kind is State or is_written(name, loop)):
+        elif self._is_open(value) and (kind is State or self._is_written(name, value, loop)):
             return True
         else:
             mark = glance_at(value, self._is_open)

@@ -213,8 +213,12 @@ def _targets(node: ast.stmt, meters: Names) -> Names:
     return targets if is_pure and not sets_others else frozenset()
 
 
-def is_written(name: str, loop: Loop) -> bool:
-    """Return whether the loop has code such as `name.append(x)` or `name[key] += x`."""
+def written_parts(name: str, loop: ast.AST) -> Iterator[Any]:
+    """Yield an item for each piece of code such as `name.append(x)` or `name[key] += x`.
+
+    The item is the key or the attribute if the code only changes the object in this place, as
+    `name["scheduler"].step()` does. Otherwise it is None.
+    """
     for node in ast.walk(loop):
         target: ast.AST | None = node.target if isinstance(node, ast.AugAssign) else None
         if isinstance(node, ast.Assign) and not isinstance(first := node.targets[0], ast.Name):
@@ -222,11 +226,32 @@ def is_written(name: str, loop: Loop) -> bool:
             target = first if is_update else None
         if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in _CHANGING_CALLS:
             target = node.func
+        keys = []
         while isinstance(target, (ast.Attribute, ast.Subscript)):
+            index = getattr(target, "slice", None)
+            keys.append(
+                index.value if type(index) is ast.Constant else getattr(target, "attr", None)
+            )
             target = target.value
         if isinstance(target, ast.Name) and target.id == name:
-            return True
-    return False
+            yield keys[-1] if keys[1:] else None
+
+
+def counted_in(function: ast.FunctionDef) -> Names:
+    """Return the variables of outer scopes that a function computes from their last values."""
+    nodes = list(ast.walk(function))
+    outer = {name for n in nodes if isinstance(n, (ast.Global, ast.Nonlocal)) for name in n.names}
+    updates = (
+        stored(node) & _read(node)
+        for node in nodes
+        if isinstance(node, (ast.Assign, ast.AugAssign))
+        if not _MAY_BEGIN_AGAIN.search(ast.unparse(node))
+    )
+    return (
+        frozenset[str]().union(*updates)
+        & outer
+        & LiveVariables().before(function.body, frozenset())
+    )
 
 
 def restarting(loop: Any, live: Names) -> str:

@@ -210,6 +210,30 @@ def test_helper_functions_and_generators_count(capfd):
     assert names_in(said_by(capfd, with_helpers)) == ["num_samples", "total"]
 
 
+def with_keywords(job, loader, protect, step, model, groups):
+    count = 0
+
+    def draw():
+        nonlocal count
+        count += 1
+        return count
+
+    def fit(scale, logs, **kwargs):
+        protect(**kwargs)
+        for epoch in job.epochs(2):
+            for x in loader:
+                kwargs["losses"].append(step(scale(x)))
+                if "scheduler" in kwargs:
+                    kwargs["scheduler"].step()
+            logs["epochs"].append(epoch)
+
+    fit(lambda x: x / draw(), {"epochs": []}, losses=[])
+
+
+def test_a_count_of_a_helper_is_named_but_no_dict_of_protected_objects(capfd):
+    assert names_in(said_by(capfd, with_keywords)) == ["count", "logs"]
+
+
 def enumerated(job, loader, protect, step, model, groups):
     protect()
     for _ in job.epochs(1):
