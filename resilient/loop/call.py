@@ -48,7 +48,8 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
-from resilient.setup.first_values import FirstValues
+from resilient.setup.first_values import FirstValues, restored_ids
+from resilient.setup.loop_changes import LoopChanges
 from resilient.state.gather import group_of, make_own_group
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
@@ -72,6 +73,7 @@ class TrainCall:
 
     Attributes:
         first_values: None if this process calls the train function only once.
+        loop_changes: None in a rehearsal, and without an agent.
     """
 
     is_rehearsal = False
@@ -90,6 +92,7 @@ class TrainCall:
         may_lack = point.is_start and point.kind is ResumeKind.DISK
         self.fills = Fills(context.fill_record, puts_off=point.step > 0 and not may_lack)
         self.first_values: FirstValues | None = None
+        self.loop_changes: LoopChanges | None = None
         self._checks: ScriptChecks | None = None
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
@@ -283,8 +286,7 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self._name_back_end()
         objects = self._with_own_objects(adapters.declare(objects))
-        if self.first_values is not None:
-            self.first_values.end_set_up(objects)
+        self._end_set_up(objects)
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
         if steps.rounds is not None:
@@ -327,6 +329,8 @@ class TrainCall:
             context.protected.replay.drop_added_groups()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
+        if self.loop_changes is not None:
+            self.loop_changes.begin(objects)
         self._checks = ScriptChecks(objects, self.generation_context, steps)
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)
@@ -339,6 +343,14 @@ class TrainCall:
         self.monitors.record(objects, self._stop_now)
         self._approach_loop(step)
         steps.check()
+
+    def _end_set_up(self, objects: dict[str, Any]) -> None:
+        if self.first_values is None:
+            return
+        self.first_values.end_set_up(restored_ids(objects))
+        context = self.generation_context
+        place = context.rank, context.world_size, context.mesh, self.is_rehearsal
+        self.context.first_call.compare_settings(objects, place)
 
     def _approach_loop(self, step: int) -> None:
         """Prepare for the code between `protect` and the first step."""

@@ -67,6 +67,7 @@ from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.setup import starts
 from resilient.setup.first_values import FirstValues
+from resilient.setup.loop_changes import LoopChanges
 from resilient.state.keeping.live import FIRST_STEPS
 from resilient.state.objects import fills
 from resilient.state.places import checkpoint_writer
@@ -86,6 +87,7 @@ WRITER_WAIT_S = 30.0
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_Script = tuple[Callable[..., Any], dict[str, Any]]  # the train function and its arguments
 
 
 @overload
@@ -194,8 +196,7 @@ def train(
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
                 arguments = inspect.signature(fn).bind(None, *args, **kwargs).arguments
-                record = functools.partial(FirstValues, fn, arguments)
-                _run(function, init_process_group, exact, parallel, record)
+                _run(function, init_process_group, exact, parallel, (fn, arguments))
         except ConfigError as error:
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
@@ -305,12 +306,12 @@ def _run(
     init_process_group: bool,
     exact: bool,
     parallel: Parallel | None,
-    record: Callable[[], FirstValues] | None = None,
+    script: _Script | None = None,
 ) -> None:
     """Run the train function until the job ends, or only once if there is no agent.
 
     Args:
-        record: records the values with which each call must begin.
+        script: leads to the values with which each call must begin.
     """
     global _was_called
     is_ready = bool(_waited)
@@ -324,8 +325,7 @@ def _run(
         _run_alone(function, init_process_group, exact, parallel)
         return
     _was_called = True
-    first_values = record() if record and not startup.read_settings().new_processes else None
-    worker = _Worker(client, function, init_process_group, exact, parallel, first_values)
+    worker = _Worker(client, function, init_process_group, exact, parallel, script)
     try:
         worker.run(is_ready=is_ready)
     finally:
@@ -472,12 +472,14 @@ class _Worker:
         init_process_group: bool,
         exact: bool,
         parallel: Parallel | None,
-        first_values: FirstValues | None = None,
+        script: _Script | None = None,
     ) -> None:
         self._client = client
-        self._function, self._first_values = function, first_values
+        self._function = function
         self._init_process_group = init_process_group
         settings = startup.read_settings()
+        self._first_values = FirstValues(*script) if script and not settings.new_processes else None
+        self._loop_changes = LoopChanges(*script) if script else None
         self._context = ProcessContext(
             client,
             _state(client.page, exact, parallel, client),
@@ -616,7 +618,13 @@ class _Worker:
             raise error
         if self._rank == 0 and context.checkpoints and context.interrupted_section_step >= 0:
             say(sections.interruption_text(context.interrupted_section_step, "the end of the job"))
+        if order.exit_code == os.EX_TEMPFAIL:  # a later start continues the training
+            self._name_loop_changes()
         sys.exit(order.exit_code)
+
+    def _name_loop_changes(self) -> None:
+        if self._loop_changes is not None and (line := self._loop_changes.end()):
+            say(line)
 
     # ------------------------------------------------------------ one generation
 
@@ -627,6 +635,7 @@ class _Worker:
         self._note_version(start.resume_point.version)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(client.take_lent_records())
+        self._name_loop_changes()
         self._renew_if_needed(start, predecessor)
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
         self._error = None
@@ -674,6 +683,7 @@ class _Worker:
 
     def _call(self, call: TrainCall) -> None:
         call.first_values = self._first_values
+        call.loop_changes = None if call.is_rehearsal else self._loop_changes
         with self._first_values.calling() if self._first_values else nullcontext():
             self._function(call)
 
@@ -700,7 +710,13 @@ class _Worker:
         path = self._first_values.set_back()
         if self._first_values.has_set_back:
             self._context.streams.close()  # an open source may depend on these objects
-        if path:
+        if self._first_values.is_unsure:
+            say(
+                f"rank {start.rank} needs a new process, because {path} is too large to be "
+                "compared with its first value, or cannot be read. To avoid this delay, map large "
+                "data from a file, as numpy.memmap does"
+            )
+        elif path:
             say(
                 f"rank {start.rank} needs a new process, because the train function has changed "
                 f"{path}, which cannot be set back. To avoid this delay, change it before the "

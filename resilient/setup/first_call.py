@@ -14,12 +14,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed import Store
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
 from resilient.state.objects.protectable import Replicated
+from resilient.stderr import say
 
 NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""
@@ -47,6 +48,28 @@ class FirstCall(Replicated):
         self.hyperparameters: dict[str, str] = {}
         self.built: dict[str, str] = {}
         self.choices: dict[str, str] = {}
+        self._settings: dict[object, dict[str, str]] = {}  # of this process, by its place
+
+    def compare_settings(self, objects: Mapping[str, Any], place: object) -> None:
+        """Say so if a number in a module differs from that of the last set-up at this place.
+
+        This shows the effect of state that first_values.py cannot see. A clock or a file can have
+        the same effect, which a new process would not avoid. So the rank only gets a line.
+        """
+        now = {
+            f"{path}.{key}": repr(value)
+            for name, top in objects.items()
+            if isinstance(top, nn.Module)
+            for path, module in top.named_modules(prefix=name)
+            for key, value in vars(module).items()
+            if type(value) in (int, float)
+        }
+        last, self._settings = self._settings.get(place, {}), {place: now}
+        for path in [path for path in now if last.get(path, now[path]) != now[path]][:1]:
+            say(
+                f"the set-up has made {path} {now[path]}, but {last[path]} in its last call. If "
+                "this value depends on the state of a library, use --new-processes"
+            )
 
     def offer_seed(self, store: Store) -> None:
         """Put the seed into the store of a generation, if it is known to be that of the state."""

@@ -20,22 +20,25 @@ from __future__ import annotations
 
 import gc
 import importlib
-import inspect
 import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
 
 from torch import nn
+from torch.optim import Optimizer
 
-from resilient import imports
 from resilient.patches import around, patch
 from resilient.setup import switches
-from resilient.setup.holders import MISSING, Content, Holder, HolderTable, Variables, is_same, put
+from resilient.setup.holders import MISSING, Content, Holder, HolderTable, is_same, put
+from resilient.setup.packages import Packages
 from resilient.stderr import say
+
+OF_PYTHON = frozenset(map(id, (os.environ, sys.argv, sys.path, sys.modules)))
+"""The ids of the objects that are no values of the script, even if it has names for them."""
 
 _Contents = dict[Holder, Content]
 
@@ -73,6 +76,8 @@ class Effects(NamedTuple):
         """Make the changes again. Returns the reason why the factory itself must run, or ""."""
         if self.lost:
             return f"it changes {self.lost}"
+        if unread := [holder.path for holder in self.made if holder.is_unread]:
+            return f"{unread[0]} is too large to be compared, or cannot be read"
         if path := self.made.first_change():
             return f"the script has changed {path} since then"
         for write in self.writes:
@@ -95,20 +100,14 @@ class FirstValues:
 
     Attributes:
         has_set_back: whether the last `set_back` has changed an object of the script.
+        is_unsure: whether the value that `set_back` names could not be compared.
     """
 
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
-        self._is_used = self.has_set_back = False
-        main = getattr(sys.modules["__main__"], "__file__", None)
-        folders = {*sys.path[:1], *([os.path.dirname(os.path.realpath(main))] if main else [])}
-        self._folders = [os.path.abspath(folder) for folder in folders]
-        self._switches = switches.of_process()
-        self._of_python = set(map(id, (os.environ, sys.argv, sys.path, sys.modules)))
-        self._script = HolderTable(self._is_script, self._of_python)
-        self._namespaces: set[int] = set()
-        variables = getattr(inspect.unwrap(function), "__globals__", {})
-        roots = [*self._new_variables([variables]), *arguments.items()]
-        self._script.add([*roots, (getattr(function, "__name__", "main"), function)])
+        self._is_used = self.has_set_back = self.is_unsure = False
+        self._switches, self._packages = switches.of_process(), Packages()
+        self._script = HolderTable(self._packages, OF_PYTHON, reads_weights=True)
+        self._script.add(self._packages.roots(function, arguments))
         self._handlers = _log_handlers()
         self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
         self._probe: list[None] | None = None  # an object that is as old as the last call
@@ -127,6 +126,7 @@ class FirstValues:
         rank meanwhile, and a spare has imported libraries.
         """
         self._probe = []
+        self._script.add(self._packages.modules())
         for holder in self._switches:
             holder.first = holder.read()
         for logger, handler in _log_handlers():
@@ -138,16 +138,17 @@ class FirstValues:
             self._watch_imports()
             yield
 
-    def end_set_up(self, protected: Mapping[str, Any]) -> None:
-        """Stop watching what `job.protect` restores, and what the loop changes by mere use."""
+    def end_set_up(self, restored: Collection[int]) -> None:
+        """Stop watching what `job.protect` restores, and what the loop changes by mere use.
+
+        Args:
+            restored: a result of `restored_ids`.
+        """
         self._restore_handlers()
-        modules = [value for value in protected.values() if isinstance(value, nn.Module)]
-        others = [pair for pair in protected.items() if not isinstance(pair[1], nn.Module)]
-        restored = HolderTable(lambda module: False, reads_arrays=False).add(others)
-        buffers = [id(buffer) for module in modules for buffer in module.buffers()]
-        for key in self._script.by_id.keys() & {*restored.by_id, *buffers}:
-            self._script.by_id[key] = [holder for holder in self._script.by_id[key] if holder.write]
-            for holder in self._script.by_id[key]:
+        for key in self._script.by_id.keys() & restored:
+            holders = self._script.by_id[key]
+            holders[:] = [holder for holder in holders if not holder.is_state]
+            for holder in holders:
                 holder.is_collector = False
         self._script.end_set_up()
         self._stuck = self._stuck or self._script.changed_in_set_up
@@ -175,7 +176,9 @@ class FirstValues:
         """Undo the last call. Returns the path of a value that cannot be set back, or ""."""
         self.thaw()
         self.has_set_back = False
-        for holder in (*self._switches, *self._script) if self._is_used else ():
+        # A scan may reach objects that are set back, so the watched holders come last.
+        holders = sorted((*self._switches, *self._script), key=lambda holder: holder.write is None)
+        for holder in holders if self._is_used else ():
             try:
                 path = self._set_back(holder)
             except Exception:  # an odd object costs only this process
@@ -185,6 +188,9 @@ class FirstValues:
         return self._stuck
 
     def _set_back(self, holder: Holder) -> str:
+        if holder.write is None and (self._stuck or holder.is_unread):
+            self.is_unsure |= not self._stuck
+            return holder.path
         names = [] if holder in self._named else list(holder.changes(holder.first))
         names = [name for name in names if name in holder.first or not holder.keeps_new_names]
         if names and holder.is_collector:
@@ -205,7 +211,7 @@ class FirstValues:
 
     def run_factory(self, factory: Callable[[], Any]) -> tuple[Any, Effects]:
         """Call a factory of `job.build`, and return its result and its effects."""
-        known = self._script.by_id.keys() | self._of_python
+        known = self._script.by_id.keys() | OF_PYTHON
         before = self._read(with_script=True)
         # The factory also reaches the objects that this call has created.
         roots = [("factory", factory)] + [
@@ -214,7 +220,7 @@ class FirstValues:
             for key, value in content.items()
             if value is not holder.first.get(key)
         ]
-        of_call = HolderTable(self._is_script, known, function=factory).add(roots)
+        of_call = HolderTable(self._packages, known, function=factory).add(roots)
         result = factory()
         writes = [
             _Change(holder, key, old.get(key, MISSING), new)
@@ -223,8 +229,8 @@ class FirstValues:
             for key, new in holder.changes(old).items()
         ]
         roots = [(write.holder.path_of(write.name), write.new) for write in writes]
-        known = self._script.by_id.keys() | self._of_python  # with the modules that it has imported
-        made = HolderTable(self._is_script, known).add([("result", result), *roots])
+        known = self._script.by_id.keys() | OF_PYTHON  # with the modules that it has imported
+        made = HolderTable(self._packages, known).add([("result", result), *roots])
         return result, Effects(writes, made, of_call.first_change())
 
     def _read(self, *, with_script: bool) -> _Contents:
@@ -243,14 +249,13 @@ class FirstValues:
         patch(machinery, "_find_and_load", around(self._import), until=self._import_patch)
 
     def _import(self, load: Callable[..., Any], name: str, *args: Any) -> Any:
-        if name in sys.modules or self._caller != (os.getpid(), threading.get_ident()):
+        if self._caller != (os.getpid(), threading.get_ident()):
+            return load(name, *args)
+        may_be_script = self._packages.note_import(name, sys._getframe())
+        if name in sys.modules:
+            self._script.add([(name, sys.modules[name])] if may_be_script else [])
             return load(name, *args)
         self._import_patch.close()  # the imports within this one must not need a deeper stack
-        package = name.partition(".")[0]
-        paths = [os.path.join(folder, package) for folder in self._folders]
-        may_be_script = package in imports.script_packages or any(
-            os.path.exists(path) or os.path.exists(f"{path}.py") for path in paths
-        )
         try:
             before = self._read(with_script=may_be_script)
             try:
@@ -258,7 +263,7 @@ class FirstValues:
             finally:
                 self._keep_changes(before)
                 if may_be_script:
-                    self._script.add(self._new_variables())
+                    self._script.add(self._packages.modules())
         finally:
             self._watch_imports()
 
@@ -270,35 +275,18 @@ class FirstValues:
                     self._stuck = holder.path_of(name)  # the call has changed it, too
                 put(holder.first, name, self._script.weak(new))
 
-    # ------------------------------------------------------------ the modules of the script
 
-    def _is_script(self, name: str) -> bool:
-        """Return whether a module is in the package of the main module or of the train function,
-        wherever this is installed, or lies beside the script."""
-        package = name.partition(".")[0]
-        if package in ("resilient", "resilient_run") or package in imports.script_packages:
-            return package not in ("resilient", "resilient_run")
-        path = getattr(sys.modules.get(name), "__dict__", {}).get("__file__")
-        beside = tuple(os.path.join(folder, package) for folder in self._folders)
-        return isinstance(path, str) and path.startswith(beside) and not imports.is_library(path)
-
-    def _new_variables(self, first: Iterable[dict[str, Any]] = ()) -> list[tuple[str, Variables]]:
-        """Return the variables of those modules of the script that no search has had yet.
-
-        Args:
-            first: further variables, whose paths need no name of a module.
-        """
-        found = [("", variables) for variables in first] + [
-            (name, getattr(sys.modules.get(name), "__dict__", {}))
-            for name in imports.since_script_began()
-            if self._is_script(name)
-        ]
-        roots = []
-        for name, variables in found:
-            if id(variables) not in self._namespaces:
-                self._namespaces.add(id(variables))
-                roots.append((name, Variables(variables)))
-        return roots
+def restored_ids(protected: Mapping[str, Any]) -> set[int]:
+    """Return the ids of the protected objects, and of their parts."""
+    roots, ids = list(protected.items()), set[int]()
+    for value in protected.values():
+        if isinstance(value, Optimizer):
+            ids.update(id(param) for group in value.param_groups for param in group["params"])
+            roots.append(("", value.param_groups))
+        if isinstance(value, nn.Module):
+            ids.update(map(id, (*value.modules(), *value.parameters(), *value.buffers())))
+    table = HolderTable(None, ids, max_cost=0).add(roots)
+    return ids | table.by_id.keys()
 
 
 def _log_handlers() -> list[tuple[logging.Logger, logging.Handler]]:

@@ -5,19 +5,16 @@ object, the items of a container, the state of a generator, or the memory of an 
 keeps a shallow copy of its first content. Writing these copies back undoes changes at any depth.
 Each object keeps its identity, so two names for one object remain two names for one object.
 
-Only what can be set back as a whole is set back. The following holders are only *watched*:
+Only what can be set back as a whole is set back. The following is only *watched*:
 
-* **Arrays and tensors.** Their memory may be shared with the trained state, and may be large.
-* **An object with a part that Python cannot see,** such as a file, a thread or the tables of a
-  tokenizer, and all that is in it. Half of such an object would not fit to its other half.
-* **Iterators.** Nothing can move them back.
-* **The submodules and hooks of an `nn.Module`.** Its tensors are the business of `job.protect`.
+* **Arrays, tensors and the content of an `nn.Module`.** They may be trained state, or be large.
+* **An object with an opaque part,** such as a file, a thread or the tables of a tokenizer, and all
+  that is in it. Half of such an object would not fit to its other half.
 * **The public values of a library's module or class** that the script has a name for.
-* **Data:** some elements of each long container.
+* **Data:** the objects in a long container, and in a variable with very many parts.
 
-Mere use changes many objects of libraries, because they have caches and counters. So if such an
-object has a hidden part, it is watched only to the end of the set-up. What the loop changes in it
-is unprotected state, like any other.
+The limits below only choose between setting back and watching. What is watched is read completely
+(scans.py). What cannot be read counts as changed.
 
 **The script can free its large data,** as with `del checkpoint`. So a variable with many bytes in
 arrays and tensors is held only weakly; see `Reference`. What has been freed cannot be set back.
@@ -28,64 +25,46 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import functools
-import gc
-import io
 import itertools
-import json
-import logging
 import operator
-import queue
-import random
-import sys
-import threading
 import weakref
-import zlib
-from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from concurrent.futures import Executor
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from types import (
-    BuiltinFunctionType,
-    CellType,
-    FrameType,
-    FunctionType,
-    GeneratorType,
-    MemberDescriptorType,
-    MethodType,
-    ModuleType,
-    SimpleNamespace,
-)
-from typing import Any, NamedTuple
+from types import FunctionType, MemberDescriptorType, ModuleType, SimpleNamespace
+from typing import Any
 
 import numpy
-import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
-from resilient.state.fingerprint import checksum
-from resilient.state.objects.marks import without_repeats
+from resilient.setup.packages import Globals, Packages
+from resilient.setup.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
+from resilient.state.objects.values import read_generator, write_generator
 from resilient.state.objects.walk import (
     ATOMS,
+    CODE,
     CONTAINERS,
+    COPIED,
     GENERATORS,
-    attributes_of,
+    Fate,
+    Ruling,
+    elements_of,
     is_constant,
     is_value,
+    parts_in,
+    variables_of,
+    walk,
 )
-from resilient.torch_private.tensors import version_of
 
-MAX_OBJECTS = 50_000
-"""The number of objects that one search opens. It opens those with the shortest paths."""
+MAX_OPENED_ITEMS, MAX_OPENED_PARTS = 1000, 50_000
+"""A container with more objects is data, and so is a variable with more parts at all depths."""
 MAX_COPIED_ITEMS = 5_000_000
-"""The length of all containers that one search copies. Of further ones, it watches a sample."""
-MAX_OPENED_ITEMS = 1000
-"""A container with more objects is data. Only `NUM_SAMPLED` of them are opened, and watched."""
-MAX_READ_BYTES = 512 << 20
-"""The size of all arrays that one search reads whole. Of further ones, it reads a sample."""
+"""The length of all containers that one table copies. Further long ones are data."""
+MAX_COST = 32 << 30
+"""The limit for the sum of `ValueScan.cost` in one table, because a recovery waits for it."""
 MIN_WEAK_BYTES = 4 << 20
 """The size of the arrays and tensors in a variable from which they are held only weakly."""
-NUM_SAMPLED = 64
 
 MISSING: Any = object()
 """Stands for the value of a name that does not exist."""
@@ -96,14 +75,11 @@ Content = dict[str, Any]
 """The values of a holder, by name. The name "" stands for the content as a whole."""
 
 _RECORDS = (*CONTAINERS, argparse.Namespace, SimpleNamespace)
-_TRANSPARENT = (object, *CONTAINERS, OrderedDict, defaultdict, SimpleNamespace)
-_OF_THREADS = (threading.Thread, threading.Condition, queue.Queue, Executor)
+_CLOSED = Ruling(Fate.LEFT_OUT)
 _CACHED_FUNCTION: Any = type(functools.cache(len))
+_CODE = (*CODE, Globals, staticmethod, classmethod, _CACHED_FUNCTION)
 _TABLES_OF_MODULES = [name for name, part in vars(nn.Module()).items() if isinstance(part, dict)]
-_OWN_PACKAGES = ("resilient", "resilient_run")
-_MAX_LIBRARY_BYTES = 1 << 16
-_MAX_PATH_CHARS = 200
-_MAX_WEAK_DEPTH = 20
+_MAX_LIBRARY_BYTES, _MAX_PATH_CHARS, _MAX_WEAK_DEPTH = 1 << 16, 200, 20
 
 
 class Reference:
@@ -151,6 +127,8 @@ class Holder:
         write: sets one name, or removes it if the value is `MISSING`. None: it is only watched.
         keeps_new_names: whether names that it did not have at first stay.
         is_collector: whether it is a variable's container that was empty at first.
+        is_state: whether it must be left alone if its object is protected.
+        is_unread: whether it is too large or too odd to be compared.
     """
 
     path: str
@@ -158,10 +136,9 @@ class Holder:
     write: Callable[[str, Any], object] | None
     keeps_new_names: bool = False
     is_collector: bool = False
-    first: Content = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.first = self.read()
+    is_state: bool = False
+    is_unread: bool = False
+    first: Content = field(default_factory=dict)
 
     def changes(self, since: Content) -> Content:
         """Return the present values of the names that had other ones in an earlier content."""
@@ -177,25 +154,15 @@ class Holder:
                 self.write(name, value)
 
     def path_of(self, name: str) -> str:
-        return ".".join(filter(None, (self.path, name)))
+        return ".".join(filter(None, (self.path, str(name))))
 
-
-def _holder_of(
-    path: str,
-    reference: Reference,
-    read: Callable[[Any], Content],
-    write: Callable[[Any, str, Any], object] | None = None,
-) -> Holder:
-    """Return a holder whose functions get an object that may be gone some day."""
-
-    def read_object() -> Content:
-        return {"": (_GONE,)} if (value := reference()) is None else read(value)
-
-    def write_object(name: str, new: Any) -> None:
-        if write is not None and (value := reference()) is not None:
-            write(value, name, new)
-
-    return Holder(path, read_object, write_object if write else None)
+    def first_change(self) -> str:
+        """Return the path of a value that may differ from the first one, or ""."""
+        try:
+            names = [""] if self.is_unread else self.changes(self.first)
+            return next(map(self.path_of, names), "")
+        except Exception:  # it could be read at first
+            return self.path
 
 
 def _strong(value: Any) -> Any:
@@ -217,42 +184,59 @@ def is_same(old: Any, new: Any) -> bool:
     if type(old) is tuple:
         is_as_long = len(old) == len(new)
         return is_as_long and (all(map(operator.is_, old, new)) or all(map(is_same, old, new)))
-    return (type(old) is _GeneratorState or is_constant(old)) and bool(old == new)
+    return (type(old) is GeneratorState or is_constant(old)) and bool(old == new)
 
 
-class Variables(NamedTuple):
-    """The global variables of one of the script's modules, as a root of a search."""
-
-    values: dict[str, Any]
-
-
-class _Opened(NamedTuple):
-    """The holders and the parts of an object.
+@dataclass(eq=False)
+class _Found:
+    """An object that a search has found.
 
     Attributes:
-        parts: the objects in it, by path.
-        kind: "code" for modules, classes and functions. "record" for containers and options, whose
-            parts have nothing to do with each other. "data" if the parts are only watched.
-            "hidden" if Python cannot see its state. Otherwise "object".
-        num_alike: the number of parts for which each of `parts` stands, if they are a sample.
-        path: that of a container or of an object with attributes.
+        kind: "code" if its parts are variables. "record" for containers and options, whose parts
+            have nothing to do with each other. "library" if its parts are only watched. Otherwise
+            "object", or "opaque".
+        parts: the ids of the objects in it.
+        num_bytes: the size of the arrays that its scan has met.
     """
 
-    kind: str
-    holders: Collection[Holder] = ()
-    parts: Collection[tuple[str, Any]] = ()
-    num_alike: int = 1
-    path: str = ""
+    path: str
+    reference: Reference
+    kind: str = "record"
+    holders: list[Holder] = field(default_factory=list)
+    parts: list[int] = field(default_factory=list)
+    num_bytes: int = 0
+
+    def hold(
+        self,
+        read: Callable[[Any], Content],
+        write: Callable[[Any, str, Any], object] | None = None,
+        first: Content | None = None,
+    ) -> Holder:
+        """Add a holder whose functions get the object, which may be gone some day."""
+        reference = self.reference
+
+        def read_object() -> Content:
+            return {"": (_GONE,)} if (value := reference()) is None else read(value)
+
+        def write_object(name: str, new: Any) -> None:
+            if write is not None and (value := reference()) is not None:
+                write(value, name, new)
+
+        holder = Holder(self.path, read_object, write_object if write else None)
+        holder.first, holder.is_state = first or read_object(), write is None
+        self.holders.append(holder)
+        return holder
 
 
 class HolderTable:
     """The holders that can be reached from some roots.
 
     Args:
-        is_script: returns whether the module with this name belongs to the script.
+        packages: says which code belongs to the script. None: code and modules are left out.
         known: the ids of objects that are left out, with all that is in them.
         function: is opened even if a library has defined it.
-        reads_arrays: if False, arrays and tensors are found, but get no holder.
+        reads_weights: if False, only the structure of an `nn.Module` is watched.
+        max_cost: a lower limit for each scan. All scans together may cost 16 times as much.
 
     Attributes:
         by_id: the holders of each object that was found.
@@ -261,17 +245,20 @@ class HolderTable:
 
     def __init__(
         self,
-        is_script: Callable[[str], bool],
+        packages: Packages | None,
         known: Collection[int] = (),
         *,
         function: object = None,
-        reads_arrays: bool = True,
+        reads_weights: bool = False,
+        max_cost: int | None = None,
     ) -> None:
         self.by_id: dict[int, list[Holder]] = {}
         self.changed_in_set_up = ""
-        self._is_script, self._known = is_script, known
-        self._function, self._reads_arrays = function, reads_arrays
-        self._unread_bytes, self._num_uncopied = MAX_READ_BYTES, MAX_COPIED_ITEMS
+        self._packages, self._known = packages, known
+        self._function, self._reads_weights = function, reads_weights
+        self._max_cost = MAX_COST if max_cost is None else max_cost
+        self._cost_left = min(MAX_COST, 16 * self._max_cost)
+        self._num_uncopied = MAX_COPIED_ITEMS
         self._objects: dict[int, Reference] = {}  # no other object may get their ids
         self._weak: set[int] = set()  # but if one of these is gone, the process is replaced
         self._of_libraries: set[int] = set()  # watched only to the end of the set-up
@@ -280,39 +267,40 @@ class HolderTable:
         return itertools.chain.from_iterable(self.by_id.values())
 
     def first_change(self) -> str:
-        """Return the path of a value that has changed since it was found, or ""."""
-        return self.changed_in_set_up or _first_change(self)
+        """Return the path of a value that may have changed since it was found, or ""."""
+        return self.changed_in_set_up or next(filter(None, map(Holder.first_change, self)), "")
 
     def end_set_up(self) -> None:
-        """Compare the objects of libraries that have hidden parts for the last time."""
-        for key in [key for key in self.by_id if key in self._of_libraries]:
-            self.changed_in_set_up = self.changed_in_set_up or _first_change(self.by_id[key])
-            self.by_id[key] = []
+        """Compare the objects of libraries that have opaque parts for the last time.
+
+        Mere use changes many of them. What the loop changes is unprotected state, like any other.
+        """
+        for key in filter(self._of_libraries.__contains__, self.by_id):
+            for holder in [holder for holder in self.by_id[key] if not holder.is_unread]:
+                self.changed_in_set_up = self.changed_in_set_up or holder.first_change()
+                self.by_id[key].remove(holder)
 
     def add(self, roots: Iterable[tuple[str, Any]]) -> HolderTable:
         """Search from these variables, which are pairs of a path and a value. Returns `self`."""
-        roots, found = list(roots), dict[int, _Opened]()
-        todo = deque((path, value, True, 0) for path, value in roots)
-        parents: dict[int, int] = {}  # the object in which each one was found first, or 0
-        while todo and len(found) < MAX_OBJECTS:
-            path, value, is_variable, parent = todo.popleft()
-            key = id(value)
-            if key in self.by_id or key in self._known or is_constant(value):
-                continue
-            self._objects[key], parents[key] = Reference(value), parent
-            try:
-                opened = self._open(path[:_MAX_PATH_CHARS], value)
-            except Exception:  # an odd object must not end a script that torch would run
-                opened = _Opened("hidden")
-            found[key], self.by_id[key] = opened, list(opened.holders)
-            if is_variable and _base_of(value) and opened.holders:
-                items = self.by_id[key][0]
-                items.is_collector = items.first == {"": ()}
-            has_variables = opened.kind == "code" and not issubclass(type(value), type)
-            todo += [(*part, has_variables, key) for part in opened.parts]
-        self._choose_watched([id(value) for _, value in roots], found)
-        if self._reads_arrays:
-            self._release(self._large_data(found, parents), found, parents)
+        variables, found = deque(roots), dict[int, _Found]()
+        starts = [id(value) for _, value in variables]
+        while variables:
+            for path, value, ruling in self._walk(*variables.popleft()):
+                key, place = id(value), _Found(path.lstrip(".")[:_MAX_PATH_CHARS], Reference(value))
+                found[key], self._objects[key], self.by_id[key] = (
+                    place,
+                    place.reference,
+                    place.holders,
+                )
+                try:
+                    further = self._open(place, value, is_entered=ruling.is_entered)
+                except Exception:  # an odd object must not end a script that torch would run
+                    place.kind, further = "opaque", self._scan(place)
+                place.parts += [id(part) for _, part in further]
+                variables += [pair for pair in further if type(pair[1]) not in ATOMS]
+        self._find_collectors(starts, found)
+        self._choose_watched(starts, found)
+        self._release_large_data(found)
         return self
 
     def weak(self, value: Any) -> Any:
@@ -326,148 +314,204 @@ class HolderTable:
             return new
         return value if self._weak.isdisjoint(map(id, value)) else tuple(map(replaced, value))
 
-    def _large_data(self, found: Mapping[int, _Opened], parents: Mapping[int, int]) -> set[int]:
-        """Return the arrays of each large variable, and all objects on the way to them."""
-        sizes = {key: _num_bytes_of(self._objects[key]()) for key in found}
-        owners = _owners_in(found).__getitem__
-        with_arrays = _reached(filter(sizes.get, found), owners)
-        for key in reversed(parents):
-            if (parent := parents[key]) and found[parent].kind != "code":
-                sizes[parent] += sizes[key] * found[parent].num_alike
-        large = _reached([key for key in found if sizes[key] >= MIN_WEAK_BYTES], owners)
-        return _reached(large, lambda key: {id(p) for _, p in found[key].parts} & with_arrays)
+    # ------------------------------------------------------------ one variable
 
-    def _release(
-        self, keys: set[int], found: Mapping[int, _Opened], parents: Mapping[int, int]
-    ) -> None:
-        """Hold these objects only weakly, in the table and in the first contents."""
-        depths = {0: 0}
-        for key in filter(keys.__contains__, found):
-            reference, opened, parent = self._objects[key], found[key], parents[key]
-            if (base := _base_of(reference())) is not None:
-                holders = self.by_id[key]
-                if base in (tuple, frozenset):  # another tuple may get its id
-                    holders.insert(0, _holder_of_items(opened.path, reference, base, 1))
-                    holders[0].write = None
-                if opened.kind == "data":
-                    holders[0] = _holder_of_ids(holders[0])
-            depths[key] = depths.get(parent, 0) + 1
-            has_owners = parent and found[parent].kind != "data" and depths[key] < _MAX_WEAK_DEPTH
-            if reference.weaken(tuple(self.by_id[parent]) if has_owners else ()):
-                self._weak.add(key)
-        for holder in (holder for key in found if self._weak for holder in self.by_id[key]):
-            holder.first = {name: self.weak(value) for name, value in holder.first.items()}
+    def _is_new(self, value: Any) -> bool:
+        if self._packages is None and issubclass(type(value), (*_CODE, nn.Module)):
+            return False
+        return not (id(value) in self.by_id or id(value) in self._known or is_constant(value))
 
-    def _choose_watched(self, roots: list[int], found: Mapping[int, _Opened]) -> None:
+    def _walk(self, path: str, value: Any) -> list[tuple[str, Any, Ruling]]:
+        """Return the new objects in a variable. The walk enters containers and plain objects."""
+        num_parts = 0
+
+        def classify(part: Any) -> Ruling:
+            nonlocal num_parts
+            kind = type(part)
+            if not self._is_new(part) or issubclass(kind, (*_CODE, nn.Module)):
+                return _CLOSED
+            if num_parts > MAX_OPENED_PARTS or is_opaque(kind) or is_handled_elsewhere(kind):
+                return _CLOSED
+            if not self._can_copy(part):
+                return _CLOSED
+            objects = itertools.filterfalse(ATOMS.__contains__, map(type, elements_of(part)))
+            num_items = len(list(itertools.islice(objects, MAX_OPENED_ITEMS + 1)))
+            num_parts += num_items + 1
+            return COPIED if num_items <= MAX_OPENED_ITEMS else _CLOSED
+
+        if not self._is_new(value):
+            return []
+        if issubclass(type(value), _CODE):
+            return [(path, value, _CLOSED)]
+        with suppress(Exception):  # as in `add`
+            steps = [step for step in walk(path, value, classify) if self._is_new(step[1])]
+            if num_parts <= MAX_OPENED_PARTS:
+                return steps
+        return [(path, value, _CLOSED)]
+
+    def _can_copy(self, value: Any) -> bool:
+        base = base_of(type(value))
+        return not base or base.__len__(value) <= max(self._num_uncopied, MAX_OPENED_ITEMS)
+
+    def _open(self, place: _Found, value: Any, *, is_entered: bool) -> list[tuple[str, Any]]:
+        """Give an object its holders, and return the variables in it that the walk has left out."""
+        kind = type(value)
+        if issubclass(kind, _CODE) or is_handled_elsewhere(kind):
+            place.kind = "code"
+            return self._open_code(place, value) if issubclass(kind, _CODE) else []
+        if issubclass(kind, nn.Module):
+            return self._open_module(place, value)
+        if issubclass(kind, GENERATORS):
+            place.hold(_state_of, lambda owner, _, new: write_generator(owner, new.state))
+            return []
+        if issubclass(kind, (Tensor, numpy.ndarray)):
+            is_left_out = issubclass(kind, nn.Parameter) and not self._reads_weights
+            return [] if is_left_out else self._scan(place)
+        if is_opaque(kind):
+            place.kind = "code" if callable(value) else "opaque"
+            return self._scan(place)
+        return self._open_plain(place, value, is_data=not is_entered)
+
+    def _open_plain(self, place: _Found, value: Any, *, is_data: bool) -> list[tuple[str, Any]]:
+        kind, base = type(value), base_of(type(value))
+        further = self._scan(place) if is_data or not self._can_copy(value) else []
+        if place.num_bytes >= MIN_WEAK_BYTES or not self._can_copy(value):
+            return further  # a copy would keep the arrays alive
+        if base is not None:
+            self._num_uncopied -= base.__len__(value)
+            place.hold(_items_of, None if base in (tuple, frozenset) else _put_items)
+        if kind not in CONTAINERS:
+            place.hold(variables_of, _put_variable)
+            further.append((kind.__name__, kind))
+        is_record = issubclass(kind, _RECORDS) or dataclasses.is_dataclass(kind)
+        place.kind = "record" if is_record else "object"
+        place.parts += () if is_data else [id(part) for _, part in parts_in(value)]
+        return further
+
+    def _scan(
+        self, place: _Found, view: Callable[[Any], Any] = lambda value: value
+    ) -> list[tuple[str, Any]]:
+        """Watch all that is in an object, and return the code and the modules in it."""
+
+        def content(scan: ValueScan) -> Content:
+            return {"": (scan.checksum, *scan.met)}
+
+        scan = ValueScan(view(place.reference()), min(self._cost_left, self._max_cost))
+        self._cost_left -= scan.cost
+        holder = place.hold(
+            lambda value: content(ValueScan(view(value), MAX_COST)), None, content(scan)
+        )
+        holder.is_unread, place.num_bytes = scan.checksum is None, scan.num_bytes
+        met = [part for part in scan.met if issubclass(type(part), (*CODE, nn.Module))]
+        return [(part.__name__ if type(part) is type else place.path, part) for part in met]
+
+    def _open_module(self, place: _Found, module: nn.Module) -> list[tuple[str, Any]]:
+        """Open an `nn.Module`. `job.protect` would restore all but its structure."""
+        place.hold(_structure_of).is_state = False
+        further = [
+            (f"{place.path}.{name}", part) for name, part in nn.Module.named_children(module)
+        ]
+        if not self._reads_weights:
+            return further
+        place.hold(_modes_of, _put_modes).is_state = True
+        met = self._scan(place, lambda now: [type(now), vars(now) | {"training": None}])
+        return further + met
+
+    def _open_code(self, place: _Found, code: Any) -> list[tuple[str, Any]]:
+        kind, packages = type(code), self._packages
+        assert packages is not None
+        is_module = issubclass(kind, (ModuleType, Globals))
+        read = _globals_of if is_module else variables_of
+        parts = read(code)
+        if kind is _CACHED_FUNCTION and packages.has(code):  # only an empty cache can be set back
+            clear = None if code.cache_info().misses else lambda cache, *_: cache.cache_clear()
+            place.hold(lambda cache: {"cache_info()": cache.cache_info().misses}, clear)
+        if not (is_module or issubclass(kind, (type, FunctionType))):
+            return _named(place.path, parts | {"": getattr(code, "__wrapped__", None)})
+        if code is not self._function and not packages.has(code):
+            return self._open_library(place, code, packages)
+        # Compiled code needs the variables that the compiler has added, which can have any name.
+        place.hold(read, _put_variable).keeps_new_names = is_module
+        further = packages.used_by(code)
+        if issubclass(kind, type):  # `__init__` may have a list as a default
+            parts |= {name: part for name, part in vars(code).items() if type(part) is FunctionType}
+            further += [(base.__name__, base) for base in code.__bases__]
+        return _named(place.path, parts) + further
+
+    def _open_library(self, place: _Found, code: Any, packages: Packages) -> list[tuple[str, Any]]:
+        if type(code) is FunctionType or packages.is_of_platform(code):
+            return [(place.path, vars(code).get("__wrapped__"))]
+        public = {
+            name: part
+            for name, part in variables_of(code).items()
+            if not name.startswith("_") and part is not None and is_value(part, _MAX_LIBRARY_BYTES)
+        }
+        place.kind = "library"
+        place.hold(lambda now: {name: vars(now).get(name) for name in public})
+        return _named(place.path, public)
+
+    # ------------------------------------------------------------ all variables
+
+    def _find_collectors(self, roots: list[int], found: dict[int, _Found]) -> None:
+        scopes = [
+            p for p in found.values() if p.kind == "code" and not isinstance(p.reference(), type)
+        ]
+        for key in found.keys() & {*roots, *(key for scope in scopes for key in scope.parts)}:
+            for holder in found[key].holders[:1] if base_of(type(found[key].reference())) else ():
+                holder.is_collector = not holder.first[""]
+
+    def _choose_watched(self, roots: list[int], found: dict[int, _Found]) -> None:
         """Take `write` from the holders that cannot be set back as a whole. The numbers are ids."""
-        owners = _owners_in(found)
-        hidden = _reached([key for key in found if found[key].kind == "hidden"], owners.__getitem__)
-        partly_hidden = {key for key in hidden if found[key].kind == "object"}
-        data = {key for key in found if found[key].kind == "data"}
+
+        def of_kind(kind: str) -> set[int]:
+            return {key for key in found if found[key].kind == kind}
 
         def behind(closed: set[int]) -> set[int]:
             """Return the objects to which each way leads through one of the closed ones."""
             parts = {key: found[key].parts for key in found.keys() - closed}
-            return found.keys() - _reached(
-                roots, lambda key: (id(p) for _, p in parts.get(key, ()))
-            )
+            starts = [*roots, *(key for key in of_kind("code") if found[key].holders)]
+            return found.keys() - _reached(starts, lambda key: parts.get(key, ()))
 
-        for key in partly_hidden | behind(partly_hidden | data):
-            for holder in self.by_id[key]:
+        partly = _reached(of_kind("opaque"), _owners_in(found).__getitem__) & of_kind("object")
+        for key in partly | behind(partly | of_kind("library")):
+            for holder in found[key].holders:
+                holder.is_state |= holder.write is not None
                 holder.write = None
-        modules = {key: type(self._objects[key]()).__module__ for key in partly_hidden}
-        of_libraries = {key for key, module in modules.items() if not self._is_script(module)}
-        self._of_libraries |= of_libraries | behind(of_libraries)
+        if (packages := self._packages) is not None:
+            foreign = {key for key in partly if not packages.has(type(found[key].reference()))}
+            self._of_libraries |= foreign | behind(foreign)
 
-    def _open(self, path: str, value: Any) -> _Opened:
-        kind, reference = type(value), self._objects[id(value)]
-        if kind is Variables:
-            return _open_variables(path, value.values)
-        if issubclass(kind, (type, ModuleType)):
-            return self._open_namespace(path, value)
-        if (opened := self._open_callable(path, value)) is not None:
-            return opened
-        if issubclass(kind, (Tensor, numpy.ndarray)):
-            return self._open_array(path, value)
-        if issubclass(kind, nn.Module):
-            return _Opened("code", [_holder_of(path, reference, _structure_of)])
-        if issubclass(kind, GENERATORS):
-            return _Opened("object", [_holder_of_generator(path, value)])
-        is_own = kind.__module__.partition(".")[0] in _OWN_PACKAGES
-        is_state = issubclass(kind, SimpleNamespace)
-        if issubclass(kind, (Optimizer, logging.Logger)) or (is_own and not is_state):
-            return _Opened("code")
-        if issubclass(kind, _OF_THREADS) or _has_hidden_state(kind):
-            return _open_hidden(path, value)
-        length = base.__len__(value) if (base := _base_of(value)) else 0
-        is_whole = length <= max(self._num_uncopied, NUM_SAMPLED)
-        self._num_uncopied -= length * is_whole
-        return _open_object(path, reference, 1 if is_whole else length // NUM_SAMPLED + 1)
-
-    def _open_namespace(self, path: str, value: Any) -> _Opened:
-        """Open a class, or a module of a library. The modules of the script are roots."""
-        is_class = issubclass(type(value), type)
-        module = str(vars(value).get("__module__" if is_class else "__name__"))
-        if self._is_script(module):
-            return _open_class(path, value) if is_class else _Opened("code")
-        if module.partition(".")[0] in (*_OWN_PACKAGES, "torch", *sys.stdlib_module_names):
-            return _Opened("code")  # switches.py has what matters of these
-        public = {
-            name: part
-            for name, part in list(vars(value).items())
-            if not name.startswith("_") and part is not None and is_value(part, _MAX_LIBRARY_BYTES)
-        }
-        holder = Holder(path, lambda: {name: vars(value).get(name) for name in public}, None)
-        return _Opened("data", [holder], _named(path, public))
-
-    def _open_callable(self, path: str, value: Any) -> _Opened | None:
-        kind = type(value)
-        if kind is MethodType:
-            return _Opened("code", (), [(path, value.__self__), (path, value.__func__)])
-        if kind in (staticmethod, classmethod):
-            return _Opened("code", (), [(path, value.__func__)])
-        if kind is functools.partial:
-            arguments = [(f"{path}.args[{index}]", part) for index, part in enumerate(value.args)]
-            return _Opened("code", (), [(path, value.func), *arguments, *value.keywords.items()])
-        if kind is _CACHED_FUNCTION and self._is_script(value.__module__):
-            return _Opened("code", [_holder_of_cache(path, value)], [(path, value.__wrapped__)])
-        if kind is not FunctionType:
-            return None
-        if value is self._function or self._is_script(str(value.__globals__.get("__name__"))):
-            return _open_function(path, value)
-        return _Opened("code", (), [(path, vars(value).get("__wrapped__"))])
-
-    def _open_array(self, path: str, value: Any) -> _Opened:
-        if isinstance(value, Tensor):
-            is_watched = type(value) is Tensor and not (value.requires_grad or value.is_meta)
-        else:  # a new process would find the same values in the file
-            is_watched = value.flags.writeable and not isinstance(value, numpy.memmap)
-        if not (is_watched and self._reads_arrays):
-            return _Opened("code")
-        num_bytes = without_repeats(value).nbytes
-        is_whole = num_bytes <= self._unread_bytes
-        self._unread_bytes -= num_bytes * is_whole
-        mark = _mark_of_tensor if isinstance(value, Tensor) else _mark_of_array
-        holder = _holder_of(path, self._objects[id(value)], lambda now: {"": mark(now, is_whole)})
-        return _Opened("object", [holder])
+    def _release_large_data(self, found: dict[int, _Found]) -> None:
+        """Hold the arrays of each large variable only weakly, and all objects that contain them."""
+        parents = {part: key for key in reversed(found) for part in found[key].parts}
+        sizes = {key: place.num_bytes for key, place in found.items()}
+        owners = _owners_in(found).__getitem__
+        with_arrays = _reached(filter(sizes.get, found), owners)
+        for key in reversed(found):
+            if key in parents and found[parents[key]].kind != "code":
+                sizes[parents[key]] += sizes[key]
+        large = _reached([key for key in found if sizes[key] >= MIN_WEAK_BYTES], owners)
+        large = _reached(large, lambda key: with_arrays.intersection(found[key].parts))
+        depths: dict[int, int] = {}
+        for key in filter(large.__contains__, found):
+            parent, reference = parents.get(key, 0), found[key].reference
+            depths[key] = depths.get(parent, _MAX_WEAK_DEPTH * (parent in large)) + 1
+            holders = (
+                tuple(found[parent].holders) if parent and depths[key] < _MAX_WEAK_DEPTH else ()
+            )
+            # torch cannot swap the content of a parameter to which there is a weak reference.
+            if not issubclass(type(reference()), nn.Parameter) and reference.weaken(holders):
+                self._weak.add(key)
+        for holder in (holder for key in found if large for holder in found[key].holders):
+            holder.first = {name: self.weak(value) for name, value in holder.first.items()}
 
 
-def _first_change(holders: Iterable[Holder]) -> str:
-    for holder in holders:
-        try:
-            for name in holder.changes(holder.first):
-                return holder.path_of(name)
-        except Exception:  # it could be read at first
-            return holder.path
-    return ""
-
-
-def _owners_in(found: Mapping[int, _Opened]) -> defaultdict[int, list[int]]:
+def _owners_in(found: dict[int, _Found]) -> defaultdict[int, list[int]]:
     """Return for the id of each object those of the objects that have it as a part."""
     owners = defaultdict(list)
-    for key, opened in found.items():
-        for _, part in opened.parts if opened.kind != "code" else ():
-            owners[id(part)].append(key)
+    for key, place in found.items():
+        for part in place.parts if place.kind not in ("code", "library") else ():
+            owners[part].append(key)
     return owners
 
 
@@ -479,16 +523,11 @@ def _reached(starts: Iterable[int], neighbours: Callable[[int], Iterable[int]]) 
     return reached
 
 
-# ---------------------------------------------------------------- code
+def _named(path: str, values: Content) -> list[tuple[str, Any]]:
+    return [(f"{path}.{name}".strip("."), value) for name, value in values.items()]
 
 
-def _named(path: str, values: Mapping[str, Any]) -> list[tuple[str, Any]]:
-    return [(f"{path}.{name}" if path else name, value) for name, value in values.items()]
-
-
-def _of_script(namespace: Mapping[str, Any]) -> Content:
-    """Return a copy of a namespace without the names that Python and torch's compiler add."""
-    return {name: value for name, value in list(namespace.items()) if str(name)[:2] != "__"}
+# ---------------------------------------------------------------- reading and writing
 
 
 def put(namespace: dict[str, Any], name: str, value: Any) -> None:
@@ -496,237 +535,64 @@ def put(namespace: dict[str, Any], name: str, value: Any) -> None:
     namespace.pop(name, None) if value is MISSING else namespace.update({name: value})
 
 
-def _open_variables(path: str, variables: dict[str, Any]) -> _Opened:
-    # Compiled code needs the variables that the compiler has added, and these can have any name.
-    read, write = functools.partial(_of_script, variables), functools.partial(put, variables)
-    holder = Holder(path, read, write, keeps_new_names=True)
-    return _Opened("code", [holder], _named(path, holder.first))
+def _globals_of(module: Any) -> Content:
+    return {name: part for name, part in variables_of(module).items() if str(name)[:2] != "__"}
 
 
-def _open_class(path: str, kind: type) -> _Opened:
-    def write(name: str, value: Any) -> None:
-        type.__delattr__(kind, name) if value is MISSING else type.__setattr__(kind, name, value)
-
-    holder = Holder(path, lambda: _of_script(vars(kind)), write)
-    constructor = {"__init__": vars(kind).get("__init__")}  # it may have a list as a default
-    bases = [(base.__name__, base) for base in kind.__bases__]
-    return _Opened("code", [holder], [*_named(path, holder.first | constructor), *bases])
-
-
-def _open_function(path: str, function: FunctionType) -> _Opened:
-    """Open the attributes of a function, the variables of its closure, and its defaults."""
-    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-    parts = [(f"a default of {path}", value) for value in function.__defaults__ or ()]
-    parts += (function.__kwdefaults__ or {}).items()
-    attributes = _holder_of_attributes(path, Reference(function))
-    variables = Holder("", lambda: _values_of(cells), lambda name, new: _fill(cells[name], new))
-    parts += [*_named(path, attributes.first), *variables.first.items()]
-    return _Opened("code", [attributes, variables] if cells else [attributes], parts)
+def _put_variable(owner: Any, name: str, value: Any) -> None:
+    """Write one of the names of `variables_of`, without a method that its class could define."""
+    kind = type(owner)
+    base: Any = type if issubclass(kind, type) else object
+    slot = next((vars(above)[name] for above in kind.__mro__ if name in vars(above)), None)
+    if kind is FunctionType and name in (names := owner.__code__.co_freevars):
+        owner, name = owner.__closure__[names.index(name)], "cell_contents"
+    elif base is object and kind is not FunctionType and type(slot) is not MemberDescriptorType:
+        put(object.__getattribute__(owner, "__dict__"), name, value)
+        return
+    base.__delattr__(owner, name) if value is MISSING else base.__setattr__(owner, name, value)
 
 
-def _values_of(cells: Mapping[str, CellType]) -> Content:
-    values = {}
-    for name, cell in cells.items():
-        with suppress(ValueError):  # the variable has no value yet
-            values[name] = cell.cell_contents
-    return values
+def _items_of(container: Any) -> Content:
+    """Return the items of a container. The keys of a dict come before its values."""
+    base = base_of(type(container))
+    items = (*base.__iter__(container), *(base.values(container) if issubclass(base, dict) else ()))
+    return {"": tuple(sorted(items, key=id)) if base is set else items}  # a set has no order
 
 
-def _fill(cell: CellType, value: Any) -> None:
-    if value is MISSING:
-        del cell.cell_contents
-    else:
-        cell.cell_contents = value
-
-
-def _holder_of_cache(path: str, function: Any) -> Holder:
-    """Return the holder of a `functools.cache`. Only an empty cache can be set back."""
-    clear = None if function.cache_info().misses else lambda name, value: function.cache_clear()
-    return Holder(f"the cache of {path}", lambda: {"": function.cache_info().misses}, clear)
-
-
-# ---------------------------------------------------------------- objects and containers
-
-
-def _has_hidden_state(kind: type) -> bool:
-    """Return whether a class or one of its bases is not written in Python."""
-    if kind in _TRANSPARENT or issubclass(kind, tuple):
-        return False
-    bases = [vars(base) for base in kind.__mro__ if base not in _TRANSPARENT]
-    is_native = any(type(names.get("__new__")) is BuiltinFunctionType for names in bases)
-    return is_native or not (kind.__dictoffset__ or any("__slots__" in names for names in bases))
-
-
-def _open_hidden(path: str, value: Any) -> _Opened:
-    """Open an object whose state Python cannot see. An iterator still shows that it has moved."""
-
-    def read() -> Content:
-        count = repr(value) if type(value) is itertools.count else operator.length_hint(value)
-        line = value.gi_frame and value.gi_frame.f_lasti if type(value) is GeneratorType else None
-        variables = [part for part in gc.get_referents(value) if type(part) is not FrameType]
-        return {"": (count, line, *variables)}
-
-    if hasattr(type(value), "__next__") and not issubclass(type(value), io.IOBase):
-        return _Opened("hidden", [Holder(path, read, None)])
-    return _Opened("code" if callable(value) else "hidden")
-
-
-def _base_of(value: Any) -> Any:
-    """Return the built-in class of a container, whose methods no subclass can change, or None."""
-    return next(
-        (base for base in (OrderedDict, *CONTAINERS) if issubclass(type(value), base)), None
-    )
-
-
-def _open_object(path: str, reference: Reference, step: int) -> _Opened:
-    """Open the attributes of an object. Of a container, also open each `step`-th item."""
-    value = reference()
-    kind, base, num_alike = type(value), _base_of(value), 1
-    holders, parts = [], []
-    if base is not None:
-        if base not in (tuple, frozenset):
-            holders.append(_holder_of_items(path, reference, base, step))
-        parts = _objects_in(path, _items_of(value, base, step), issubclass(base, dict), step)
-    if is_data := step > 1 or len(parts) > MAX_OPENED_ITEMS:
-        parts = parts[:: len(parts) // NUM_SAMPLED or 1]
-        num_alike = base.__len__(value) // (len(parts) or 1)
-    if kind not in CONTAINERS:
-        holders.append(_holder_of_attributes(path, reference))
-        parts += [*_named(path, holders[-1].first), (kind.__name__, kind)]
-    is_record = issubclass(kind, _RECORDS) or dataclasses.is_dataclass(kind)
-    name = "data" if is_data else "record" if is_record else "object"
-    return _Opened(name, holders, parts, num_alike, path)
-
-
-def _items_of(container: Any, base: Any, step: int) -> tuple[Any, ...]:
-    """Return each `step`-th item of a container. The keys of a dict come before its values."""
-    items = tuple(itertools.islice(base.__iter__(container), 0, None, step))
+def _put_items(container: Any, name: str, items: tuple[Any, ...]) -> None:
+    base = base_of(type(container))
+    base.clear(container)
     if issubclass(base, dict):
-        items += tuple(itertools.islice(base.values(container), 0, None, step))
-    return items
-
-
-def _objects_in(path: str, items: Any, has_keys: bool, step: int) -> list[tuple[str, Any]]:
-    """Return the items that may have parts. Of data, return just over `MAX_OPENED_ITEMS`."""
-    keys: Any = range(0, len(items) * step, step)
-    if has_keys:
-        keys, items = items[: len(items) // 2], items[len(items) // 2 :]
-    if ATOMS.issuperset(map(type, items)):
-        return []
-    indexes = [index for index, item in enumerate(items) if type(item) not in ATOMS]
-    indexes = indexes[:: len(indexes) // (MAX_OPENED_ITEMS + 1) or 1]
-    shown = (repr(keys[index]) if type(keys[index]) in ATOMS else "..." for index in indexes)
-    return [(f"{path}[{key}]", items[index]) for key, index in zip(shown, indexes, strict=True)]
-
-
-def _holder_of_items(path: str, reference: Reference, base: Any, step: int) -> Holder:
-    def read(container: Any) -> Content:
-        items = _items_of(container, base, step)
-        if step > 1:
-            return {"": (base.__len__(container), *items)}
-        return {"": tuple(sorted(items, key=id)) if base is set else items}  # a set has no order
-
-    def write(container: Any, name: str, items: tuple[Any, ...]) -> None:
-        base.clear(container)
-        if issubclass(base, dict):
-            for key, item in zip(items, items[len(items) // 2 :], strict=False):
-                base.__setitem__(container, key, item)
-        else:
-            (base.update if base is set else base.extend)(container, items)
-
-    return _holder_of(path, reference, read, write if step == 1 else None)
-
-
-def _holder_of_ids(items: Holder) -> Holder:
-    """Return a holder that only watches the items of a container, and keeps none of them alive."""
-    read_items = items.read
-
-    def read() -> Content:
-        return {"": tuple(part if type(part) in ATOMS else id(part) for part in read_items()[""])}
-
-    return Holder(items.path, read, None)
-
-
-def _holder_of_attributes(path: str, reference: Reference) -> Holder:
-    def write(owner: Any, name: str, value: Any) -> None:
-        slot = next((vars(base)[name] for base in type(owner).__mro__ if name in vars(base)), None)
-        if not isinstance(slot, MemberDescriptorType):
-            put(object.__getattribute__(owner, "__dict__"), name, value)
-        elif value is MISSING:
-            slot.__delete__(owner)
-        else:
-            slot.__set__(owner, value)
-
-    return _holder_of(path, reference, attributes_of, write)
-
-
-# ---------------------------------------------------------------- arrays, modules and generators
-
-
-def _num_bytes_of(value: Any) -> int:
-    """Return the memory that the script gets back if it frees an array, a tensor or a module."""
-    kind = type(value)
-    with suppress(Exception):  # a sparse or a lazy tensor has no such size
-        if issubclass(kind, nn.Module):
-            return sum(part.nbytes for part in nn.Module.parameters(value) if not part.is_meta)
-        # torch cannot swap the content of a parameter to which there is a weak reference.
-        if issubclass(kind, (Tensor, numpy.ndarray)):
-            return 0 if issubclass(kind, (nn.Parameter, numpy.memmap)) else int(value.nbytes)
-    return 0
-
-
-def _mark_of_array(array: numpy.ndarray, is_whole: bool) -> tuple[Any, ...]:
-    read = without_repeats(array)
-    read = read if is_whole else read.flat[:: read.size // NUM_SAMPLED | 1]
-    if read.dtype.hasobject:
-        return array.shape, zlib.crc32(read.tobytes())
-    data = numpy.ascontiguousarray(read).reshape(-1).view(numpy.uint8)
-    return array.shape, array.dtype, zlib.crc32(data.data)
-
-
-def _mark_of_tensor(tensor: Tensor, is_whole: bool) -> tuple[Any, ...]:
-    if is_whole:
-        return tuple(tensor.shape), tensor.dtype, checksum(without_repeats(tensor))
-    sample = (
-        tensor.view(-1)[:: tensor.numel() // NUM_SAMPLED | 1] if tensor.is_contiguous() else None
-    )
-    return version_of(tensor), None if sample is None else checksum(sample)
+        for key, item in zip(items, items[len(items) // 2 :], strict=False):
+            base.__setitem__(container, key, item)
+    else:
+        (base.update if base is set else base.extend)(container, items)
 
 
 def _structure_of(module: nn.Module) -> Content:
-    """Return the numbers of the children, parameters, buffers and hooks of each submodule."""
-    parts = map(vars, nn.Module.modules(module))
-    return {"": tuple(len(part.get(name, ())) for part in parts for name in _TABLES_OF_MODULES)}
+    """Return the numbers of the children, parameters, buffers and hooks of a module."""
+    return {"": tuple(len(vars(module).get(name, ())) for name in _TABLES_OF_MODULES)}
+
+
+def _modes_of(module: nn.Module) -> Content:
+    params = nn.Module.parameters(module, recurse=False)
+    return {"": (module.training, *(param.requires_grad for param in params))}
+
+
+def _put_modes(module: nn.Module, name: str, modes: tuple[bool, ...]) -> None:
+    module.training = modes[0]
+    for param, mode in zip(nn.Module.parameters(module, recurse=False), modes[1:], strict=True):
+        param.requires_grad = mode
 
 
 @dataclass(frozen=True)
-class _GeneratorState:
-    """The state of a generator, and a form of it that can be compared."""
+class GeneratorState:
+    """The state of a generator, in a form that can be compared."""
 
-    compared: Any
+    checksum: int | None
     state: Any = field(compare=False)
 
 
-def _holder_of_generator(path: str, generator: Any) -> Holder:
-    def read() -> Content:
-        compared: Any
-        state: Any
-        if isinstance(generator, random.Random):
-            compared = state = generator.getstate()
-        elif isinstance(generator, torch.Generator):
-            compared = (state := generator.get_state()).tolist()
-        else:
-            is_legacy = isinstance(generator, numpy.random.RandomState)
-            state = generator.get_state(False) if is_legacy else generator.bit_generator.state
-            compared = json.dumps(state, default=numpy.ndarray.tolist)
-        return {"": _GeneratorState(compared, state)}
-
-    def write(name: str, value: _GeneratorState) -> None:
-        if isinstance(generator, numpy.random.Generator):
-            generator.bit_generator.state = value.state
-        elif isinstance(generator, random.Random):
-            generator.setstate(value.state)
-        else:
-            generator.set_state(value.state)
-
-    return Holder(path, read, write)
+def _state_of(generator: Any) -> Content:
+    state = read_generator(generator)[1]
+    return {"": GeneratorState(ValueScan(state, MAX_COST).checksum, state)}

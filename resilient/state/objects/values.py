@@ -140,7 +140,7 @@ class Converter:
                 "job.protect(), pass it under a name of its own, and leave it in its place"
             )
         if is_generator(value):
-            return {_KIND: "generator", "value": _read_generator(value)}
+            return {_KIND: "generator", "value": read_generator(value)}
         if isinstance(value, PurePath):
             return {_KIND: "path", "value": str(value)}
         if isinstance(value, Enum):
@@ -255,7 +255,7 @@ def fill(there: Any, value: Any) -> Any:
         there.clear()
         (there.update if isinstance(there, set) else there.extend)(value)
     elif is_generator(there):
-        _write_generator(there, _read_generator(value)[1])
+        write_generator(there, read_generator(value)[1])
     elif is_plain_object(there):
         for name in attributes_of(there).keys() - attributes_of(value).keys():
             object.__delattr__(there, name)
@@ -369,7 +369,7 @@ def is_generator(value: Any) -> bool:
     return type(value) in GENERATORS
 
 
-def _read_generator(generator: Any) -> tuple[str, Any]:
+def read_generator(generator: Any) -> tuple[str, Any]:
     """Return the kind and the state of a generator."""
     if isinstance(generator, random.Random):
         return "python", generator.getstate()
@@ -380,7 +380,7 @@ def _read_generator(generator: Any) -> tuple[str, Any]:
     return generator.device.type, generator.get_state()
 
 
-def _write_generator(generator: Any, state: Any) -> None:
+def write_generator(generator: Any, state: Any) -> None:
     if isinstance(generator, random.Random):
         generator.setstate(state)
     elif isinstance(generator, numpy.random.Generator):
@@ -397,5 +397,5 @@ def _make_generator(kind: str, state: Any) -> Any:
         generator = (numpy.random.Generator if kind == "numpy" else numpy.random.RandomState)(bits)
     else:
         generator = random.Random() if kind == "python" else torch.Generator(kind)
-    _write_generator(generator, state)
+    write_generator(generator, state)
     return generator

@@ -21,7 +21,10 @@ import torch
 
 from resilient.setup import holders
 from resilient.setup.build import BuildCache
-from resilient.setup.first_values import FirstValues
+from resilient.setup.first_call import FirstCall
+from resilient.setup.first_values import FirstValues, restored_ids
+from resilient.setup.loop_changes import LoopChanges
+from resilient.setup.packages import LIBRARIES
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -64,6 +67,8 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
     monkeypatch.setattr("resilient.imports.script_packages", set())
+    monkeypatch.setattr("resilient.setup.packages.LIBRARIES", LIBRARIES | {"case_library"})
+    monkeypatch.setattr("resilient.imports._last_before_script", next(reversed(sys.modules)))
     started: list[Process] = []
 
     def start(preamble: str, body: str) -> Process:
@@ -153,6 +158,11 @@ SET_BACK = {
         "data['sizes'][0] *= 2; data['parts'].reverse(); data['new'] = len(data)\n"
         "return data['sizes'][0], len(data['parts'][0]), data['new'], first.shape",
     ),
+    "the modes of a module": (
+        "net = torch.nn.Linear(1, 1)",
+        "found = net.training, net.bias.requires_grad; net.eval().requires_grad_(False)\n"
+        "return found",
+    ),
     "a new array": ("scale = numpy.ones(3)", "global scale; scale = scale * 2; return scale.sum()"),
 }
 
@@ -177,7 +187,7 @@ STUCK = {  # the path that is named, the preamble and the train function
         "class Log: pass\nlog = Log(); log.count, log.parts = 0, [threading.Lock()]",
         "log.count += 1",
     ),
-    "rows[0]": (
+    "rows": (
         "rows = [{'text': 'a'} for _ in range(5000)]",
         "for row in rows: row['text'] += '!'",
     ),
@@ -230,22 +240,116 @@ def test_a_new_tuple_does_not_pass_for_one_that_is_gone(start: Start) -> None:
     assert process.first.set_back() == "pair"
 
 
-def test_beyond_the_limits_a_sample_is_watched(
-    start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(holders, "MAX_READ_BYTES", 0)
-    monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 0)
-    data = {"numpy.ones(999)": "data *= 2", "torch.ones(999)": "data[5] = 2"}
-    for value, change in (data | {"list(range(999))": "data.reverse()"}).items():
-        process = start(f"data = {value}", f"global data; {change}")
+DATA = {  # the value of `data`, and a change of one element
+    "strided": ("numpy.ones((999, 999))[:, ::2]", "data[501, 7] = 2"),
+    "tensor": ("torch.ones(999, 333)", "data.numpy()[998, 7] = 2"),
+    "parameter": ("torch.nn.Parameter(torch.ones(3))", "data.data[1] = 2"),
+    "sparse": ("torch.eye(3).to_sparse()", "data.values()[1] = 2"),
+    "shared": ("torch.ones(1 << 17).share_memory_()", "data[5] = 2"),
+    "numbers": ("list(range(9999))", "data[7777] = 0"),
+    "samples": ("[(numpy.ones(2), [i]) for i in range(5000)]", "data[4321][0][1] = 2"),
+    "tensors": ("list(torch.ones(2000, 2))", "data[1234].data[1] = 2"),
+    "objects": ("[argparse.Namespace(a=[i]) for i in range(5000)]", "data[4321].a[0] = 2"),
+    "tree": ("[[{'a': 1} for _ in range(50)] for _ in range(50)]", "data[49][48]['a'] = 2"),
+    "array of objects": ("numpy.array([{}, {}])", "data[1]['a'] = 2"),
+    "weights": ("torch.nn.Linear(2, 2)", "data.weight.data[1, 1] += 1"),
+    "setting": ("torch.nn.Dropout(0.5)", "data.p /= 2"),
+    "buffer": ("__import__('array').array('i', [1, 2])", "data[1] = 3"),
+    "native": ("numpy.random.SeedSequence(0)", "data.spawn(1)"),
+    "file": ("__import__('io').BufferedReader(__import__('io').BytesIO(b'ab'))", "data.read(1)"),
+    "of a thread": ("threading.local()", "data.count = 1"),
+}
+
+
+@pytest.mark.parametrize("name", DATA)
+def test_one_changed_element_is_found(start: Start, monkeypatch: pytest.MonkeyPatch, name: str):
+    monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 6000)
+    monkeypatch.setattr(holders, "MAX_OPENED_PARTS", 2000)
+    monkeypatch.setattr("resilient.setup.scans._PIECE_BYTES", 1 << 19)
+    value, change = DATA[name]
+    process = start(f"data = {value}", change)
+    with process.first.calling():
+        pass
+    assert process.first.set_back() == ""
+    process.call()
+    assert process.first.set_back() == "data" and not process.first.is_unsure
+
+
+@pytest.mark.parametrize("mode", ["r", "r+", "c"])
+def test_too_much_data_costs_a_process_unless_it_is_a_file(
+    start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, mode: str
+):
+    monkeypatch.setattr(holders, "MAX_COST", 1 << 19)
+    (tmp_path / "data").write_bytes(bytes(1 << 20))
+    process = start(f"data = numpy.memmap('{tmp_path}/data', mode='{mode}')", "pass")
+    process.call()
+    expected = ("data", True) if mode == "c" else ("", False)
+    assert (process.first.set_back(), process.first.is_unsure) == expected
+
+
+HELPER = "_count = 0\ndef draw():\n    global _count; _count += 1; return _count"
+USES = {
+    "module": ("import case_helper", "return case_helper.draw()"),
+    "function": ("from case_helper import draw", "return draw()"),
+    "in the call": ("", "import case_helper; return case_helper.draw()"),
+    "ahead": ("__import__('case_helper')", "import case_helper; return case_helper.draw()"),
+    "no module": ("import runpy; draw = runpy.run_module('case_helper')['draw']", "return draw()"),
+    "by name": ("import importlib", "return importlib.import_module('case_helper').draw()"),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+@pytest.mark.parametrize("folder", [".", "site-packages"])
+def test_the_place_of_a_helper_does_not_matter(start: Start, tmp_path: Path, folder: str, use: str):
+    (tmp_path / folder / "case_helper.py").write_text(HELPER)
+    process = start(*USES[use])
+    assert [(process.call(), process.first.set_back()) for _ in range(2)] == [(1, "")] * 2
+
+
+IN_THE_LOOP = {  # the path that is named
+    "count": SET_BACK["a helper's global"],
+    "draw.count": SET_BACK["a closure"],
+    "CFG.size": SET_BACK["a class as options"],
+    "a, b, c, d": SET_BACK["generators"],
+    "scale": ("scale = torch.ones(3)", "scale.data[1] = 2"),
+    "files": SET_BACK["shuffled data"],
+    "late": ("", "global late; late = 1"),
+    "": (
+        "from random import shuffle\nfrom numpy.random import rand\nkept = {'a': [1, 2]}\n"
+        "data = [numpy.ones(1 << 20)]\n@functools.cache\ndef size(): return 8",
+        "kept['a'].append(size() * rand()); shuffle(kept['a'])",
+    ),
+}
+
+
+@pytest.mark.parametrize("path", IN_THE_LOOP)
+def test_what_the_loop_has_changed_is_named_once(start: Start, path: str) -> None:
+    process = start(*IN_THE_LOOP[path])
+    changes = LoopChanges(process.script.main, {})
+    for expected in (path, ""):
+        changes.begin({"kept": vars(process.script).get("kept")})
         process.call()
-        assert process.first.set_back() == "data"
-        del sys.modules["case_script"]
+        assert changes.end().partition("changed ")[2].partition(" without")[0] == expected
+
+
+def test_a_setting_that_differs_at_the_same_place_is_named(capfd: pytest.CaptureFixture) -> None:
+    first = FirstCall()
+    for place, share in (0, 0.1), (0, 0.1), (1, 0.2), (1, 0.4):
+        first.compare_settings({"model": torch.nn.Sequential(torch.nn.Dropout(share))}, place)
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "model.0.p 0.4, but 0.2" in line
+
+
+def test_the_weights_of_a_protected_module_cost_no_process(start: Start) -> None:
+    process = start("net = torch.nn.Sequential(torch.nn.BatchNorm1d(2))", "net(torch.eye(2))")
+    process.first.end_set_up(restored_ids({"net": process.script.net}))
+    process.call()
+    assert process.first.set_back() == ""
 
 
 def test_what_is_protected_costs_no_process(start: Start, capfd: pytest.CaptureFixture) -> None:
     process = start("average, losses = torch.zeros(3), []", "average.add_(1); losses.append(1)")
-    process.first.end_set_up({"all": {"a": process.script.average, "b": process.script.losses}})
+    process.first.end_set_up(restored_ids({"all": [process.script.average, process.script.losses]}))
     process.call()
     assert process.first.set_back() == "" and not capfd.readouterr().err
     assert process.script.average.sum() == 3, "the state is not touched"
@@ -304,7 +408,7 @@ FACTORIES = {  # the train function, and why its factory runs again
     ),
     "options of the call": (
         "own = {'size': 1}; build(lambda: [own.update(size=2)]); return own['size']",
-        "it changes own",
+        "it changes factory.own",
     ),
     "a global of the call": (
         "global own; own = {'size': 1}; build(lambda: [own.update(size=2)]); return own['size']",

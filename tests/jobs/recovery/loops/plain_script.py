@@ -22,6 +22,14 @@ class Progress:
     total: float = 0.0
 
 
+class Calls:
+    count = 0
+
+    @classmethod
+    def note(cls):
+        cls.count += 1
+
+
 progress = Progress()
 parser = argparse.ArgumentParser()
 parser.add_argument("--out")
@@ -61,6 +69,7 @@ def main(job):
         optimizer.zero_grad()
         stats.total += loss.item()
         progress.total += 1
+        Calls.note()
         if step % 4 == 2 and loss.item() < stats.best:
             stats.best, stats.weights = loss.item(), copy.deepcopy(model.module.state_dict())
         job.commit()
