@@ -10,13 +10,12 @@ the *hidden* values: the attributes of modules and optimizers, private attribute
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import zlib
-from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
-from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import msgspec
@@ -34,9 +33,9 @@ from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
-from resilient.imports import is_script_module
 from resilient.patches import patch
 from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, Trial
+from resilient.setup.packages import Packages
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.optimizer_values import plain_parts
@@ -44,17 +43,27 @@ from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import Shard, derived_ids, shards_in
 from resilient.state.objects.values import is_generator
-from resilient.state.objects.walk import Fate, Ruling, attributes_of
+from resilient.state.objects.walk import (
+    CODE,
+    CONTAINERS,
+    Fate,
+    Ruling,
+    attributes_of,
+    elements_of,
+    is_readable,
+    parts_in,
+)
 from resilient.state.small.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
 NUM_COLUMNS = 7
 """The sketch of a tensor has its norm, and the sums of so many columns."""
 
-_WITHOUT_STATE = (type, ModuleType, FunctionType, MethodType, DataLoader)
+_WITHOUT_STATE = (*CODE, DataLoader, set, frozenset)  # the order of a set differs between runs
 _KNOWN_ATTRIBUTES = frozenset({*vars(nn.Module()), "state", "param_groups"})
 """Attributes of modules and optimizers whose content has other roles."""
 _KEPT = Ruling(Fate.REFERENCE, "a replica or a checkpoint has these tensors")
+_packages = functools.cache(Packages)
 _MAX_DEPTH = 20
 _TF32_EPSILON = 2.0**-10
 _inputs: dict[int, list[int]] = {}
@@ -301,18 +310,16 @@ def _parts(
             params = (param for group in value.param_groups for param in group["params"])
             yield from _parts(f"{path}.state", [value.state.get(param) for param in params])
     elif depth and not isinstance(value, _WITHOUT_STATE):
-        for key, part in _public_parts(value).items():
-            yield from _parts(f"{path}.{key}", part, named, depth - 1)
+        shown = value.state_dict() if hasattr(value, "state_dict") else value
+        for key, part in _keyed(shown).items():
+            if not str(key).startswith("_"):
+                yield from _parts(f"{path}.{key}", part, named, depth - 1)
 
 
-def _public_parts(value: Any) -> dict[Any, Any]:
-    if hasattr(value, "state_dict"):
-        value = value.state_dict()
-    if isinstance(value, (list, tuple, deque)):
-        value = dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
-    parts = value if isinstance(value, dict) else attributes_of(value)
-    items = parts.items() if len(parts) <= MAX_COMPARED else ()
-    return {key: part for key, part in items if not str(key).startswith("_")}
+def _keyed(value: Any) -> dict[Any, Any]:
+    """Return the parts of an object, unless it is data."""
+    is_data = len(elements_of(value)) > MAX_COMPARED
+    return {} if is_data else dict(parts_in(value, is_complete=True))
 
 
 def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[tuple[str, Any]]:
@@ -322,11 +329,8 @@ def _hidden(path: str, value: Any, seen: set[int], depth: int = 0) -> Iterator[t
         seen: the ids of the objects that are recorded under other names. This call adds to them.
     """
     if isinstance(value, Tensor):
-        local = local_tensor(value)
-        is_dense = type(local) in (Tensor, nn.Parameter) and local.layout is torch.strided
-        # FSDP2 frees the memory of tensors to which a module may still refer.
-        if is_dense and not (local.is_meta or local.is_nested) and local.untyped_storage().nbytes():
-            yield path, local
+        if is_readable(value):
+            yield path, local_tensor(value)
     elif value is None or isinstance(value, (int, float, str, numpy.ndarray, numpy.generic)):
         yield from _parts(path, value)
     elif is_generator(value):
@@ -345,19 +349,16 @@ def _all_parts(value: Any, *, is_given: bool) -> dict[Any, Any]:
     Args:
         is_given: the object is protected under a name of its own.
     """
-    if isinstance(value, (list, tuple, deque)):
-        return dict(enumerate(value)) if len(value) <= MAX_COMPARED else {}
-    if isinstance(value, dict):
-        items = dict.items(value) if len(value) <= MAX_COMPARED else ()
-        # Another key may be an address, which differs between two runs.
-        return {key if type(key) is str else place: its for place, (key, its) in enumerate(items)}
-    is_of_script = any(is_script_module(its.__module__) for its in type(value).__mro__)
+    if isinstance(value, CONTAINERS):  # a number may be an address, which differs between runs
+        items = enumerate(_keyed(value).items())
+        return {key if type(key) is str else place: part for place, (key, part) in items}
+    is_of_script = any(map(_packages().has, type(value).__mro__))
     is_of_torch = isinstance(value, (nn.Module, Optimizer))
     if not (is_of_script or is_of_torch or is_given):
         return {}
     parts = {
-        name: its
-        for name, its in attributes_of(value).items()
+        name: part
+        for name, part in _keyed(value).items()
         if (is_of_script or not name.startswith("_")) and "cache" not in name
         if not (is_of_torch and name in _KNOWN_ATTRIBUTES)
     }

@@ -299,13 +299,17 @@ def walk(
                     todo.append((f"{path}.{key}", part))
 
 
-def parts_in(value: Any) -> Iterable[tuple[str | int, Any]]:
-    """Return the elements and the variables of an object, each after its key."""
+def parts_in(value: Any, *, is_complete: bool = False) -> Iterable[tuple[str | int, Any]]:
+    """Return the elements and the variables of an object, each after its key.
+
+    Args:
+        is_complete: also return the elements if all of them are `ATOMS`.
+    """
     kind = type(value)
     if is_constant(value) or issubclass(kind, (Tensor, *GENERATORS)):
         return ()
     found: list[tuple[str | int, Any]] = [*variables_of(value).items()]
-    if ATOMS.issuperset(map(type, elements := elements_of(value))):
+    if ATOMS.issuperset(map(type, elements := elements_of(value))) and not is_complete:
         return found
     if issubclass(kind, dict):  # the text of another key may name an address
         items = enumerate(list(dict.items(value)))
