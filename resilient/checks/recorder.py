@@ -33,9 +33,9 @@ from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
+from resilient.packages import Packages
 from resilient.patches import patch
 from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, Trial
-from resilient.setup.packages import Packages
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.optimizer_values import plain_parts

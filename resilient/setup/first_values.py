@@ -31,10 +31,10 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
+from resilient.packages import Packages
 from resilient.patches import around, patch
 from resilient.setup import switches
 from resilient.setup.holders import MISSING, Content, Holder, HolderTable, is_same, put
-from resilient.setup.packages import Packages
 from resilient.stderr import say
 
 OF_PYTHON = frozenset(map(id, (os.environ, sys.argv, sys.path, sys.modules)))

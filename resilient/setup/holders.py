@@ -38,7 +38,7 @@ from typing import Any
 import numpy
 from torch import Tensor, nn
 
-from resilient.setup.packages import Globals, Packages
+from resilient.packages import Globals, Packages
 from resilient.setup.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
 from resilient.state.objects.values import read_generator, write_generator
 from resilient.state.objects.walk import (

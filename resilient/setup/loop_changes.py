@@ -17,9 +17,9 @@ import numpy
 import torch
 from torch import nn
 
+from resilient.packages import Packages
 from resilient.setup.first_values import OF_PYTHON, restored_ids
 from resilient.setup.holders import MAX_OPENED_ITEMS, GeneratorState, HolderTable, Reference
-from resilient.setup.packages import Packages
 from resilient.state.objects.walk import ATOMS, is_constant
 
 MAX_COST = 1 << 24

@@ -19,12 +19,12 @@ from typing import Any
 import pytest
 import torch
 
+from resilient.packages import LIBRARIES
 from resilient.setup import holders
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.setup.loop_changes import LoopChanges
-from resilient.setup.packages import LIBRARIES
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -67,7 +67,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
     monkeypatch.setattr("resilient.imports.script_packages", set())
-    monkeypatch.setattr("resilient.setup.packages.LIBRARIES", LIBRARIES | {"case_library"})
+    monkeypatch.setattr("resilient.packages.LIBRARIES", LIBRARIES | {"case_library"})
     monkeypatch.setattr("resilient.imports._last_before_script", next(reversed(sys.modules)))
     started: list[Process] = []
 

@@ -31,7 +31,7 @@ LIBRARIES = imports.IMPORTED_AHEAD | {
 as they are. A missing name costs time, a line or a new process."""
 
 _OWN = ("resilient", "resilient_run")
-_PLATFORM = frozenset({*_OWN, "torch", *sys.stdlib_module_names})  # see switches.py
+_PLATFORM = frozenset({*_OWN, "torch", *sys.stdlib_module_names})  # see setup/switches.py
 _IMPORTERS = (*_OWN, "importlib", "hydra")  # they import what their caller names
 _IMPORT_NAME = dis.opmap["IMPORT_NAME"]
 
