@@ -10,7 +10,6 @@ an iterator or a file, or through the methods with which `copy` copies them.
 
 from __future__ import annotations
 
-import bisect
 import contextvars
 import ctypes
 import functools
@@ -26,6 +25,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Executor
 from contextlib import suppress
 from itertools import chain, compress, count, islice, repeat
+from pathlib import Path
 from types import (
     BuiltinFunctionType,
     FunctionType,
@@ -232,18 +232,32 @@ class ValueScan:
 
     def _takes(self, num_bytes: int, address: Any) -> bool:
         """Return whether to read some memory. A new process would find the same in a file."""
-        if num_bytes > _SMALL_BYTES and bisect.bisect(self._bounds_of_files, address()) % 2:
+        if num_bytes > _SMALL_BYTES and self._is_in_file(address()):
             return False
         self.num_bytes += num_bytes
         self._charge(num_bytes)
         return bool(num_bytes)
 
+    def _is_in_file(self, address: int) -> bool:
+        """Return whether a mapping has the content of its file. A private one has until a write."""
+        found = next((line for span, line in self._files if address in span), b"")
+        if not found or found.split()[1].endswith(b"s"):
+            return bool(found)
+        sizes = self._sizes_of_mappings.partition(found)[2].partition(b"VmFlags")[0].split()
+        return all(sizes[sizes.index(name) + 1] == b"0" for name in (b"Anonymous:", b"Swap:"))
+
     @functools.cached_property
-    def _bounds_of_files(self) -> list[int]:
-        """The beginning and the end of each mapping that always has the content of its file."""
-        with open("/proc/self/maps", "rb") as file:
-            shared = [line for line in file if b"s " in line[:40] and b"(deleted)" not in line]
-        return [int(bound, 16) for line in shared for bound in line.split()[0].split(b"-")]
+    def _files(self) -> list[tuple[range, bytes]]:
+        """The addresses and the description of each mapping of a file."""
+        return [
+            (range(*(int(bound, 16) for bound in line.split()[0].split(b"-"))), line)
+            for line in Path("/proc/self/maps").read_bytes().splitlines()
+            if b" /" in line and b"(deleted)" not in line
+        ]
+
+    @functools.cached_property
+    def _sizes_of_mappings(self) -> bytes:
+        return Path("/proc/self/smaps").read_bytes()
 
 
 def _count_if_simple(parts: list[Any]) -> int | None:

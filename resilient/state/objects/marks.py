@@ -63,7 +63,7 @@ TOO_LARGE = "it is too large to be compared"
 
 
 class Mark:
-    """The content of an object at one time. Two marks are equal if nothing has changed in between.
+    """The content of an object at one time.
 
     Attributes:
         cost: that of a comparison; see `MAX_COST`.
@@ -76,7 +76,6 @@ class Mark:
         self.cost = self.num_bytes = 0
         self.blind_spots: dict[str, str] = {}
         self.code: dict[int, tuple[str, Any]] = {}
-        self._value = value
         self._views: list[Any] = []  # each shows the current elements of a container
         self._others: list[Any] = []  # objects that have no such view
         self._on_host: list[Any] = []  # arrays, tensors and generators
@@ -103,7 +102,9 @@ class Mark:
         for mark in marks:
             joint._views += mark._views
             joint._others += mark._others
-        joint._elements = joint._read_elements()
+            joint._on_device += mark._on_device  # they share one wait
+        joint._elements, joint._device_sums = joint._read_elements(), _checksums(joint._on_device)
+        joint._contents = joint._read_contents()
         return joint
 
     def _add(self, part: Any) -> None:
@@ -148,13 +149,8 @@ class Mark:
 
     @property
     def has_arrays(self) -> bool:
-        """Whether the object has arrays, tensors or generators. `of_all` leaves these out."""
-        return bool(self._on_host or self._on_device)
-
-    @property
-    def is_on_device(self) -> bool:
-        """Whether an exact comparison has to wait for a device."""
-        return bool(self._on_device)
+        """Whether it has arrays, tensors or generators on the host. `of_all` leaves these out."""
+        return bool(self._on_host)
 
     def _read_elements(self) -> list[Any]:
         views = self._views.copy()
@@ -164,33 +160,15 @@ class Mark:
         return [*map(len, views), *chain.from_iterable(views)]
 
     def _read_contents(self) -> list[Any]:
-        return [*map(_content_of, self._on_host), *map(_version_of, self._on_device)]
+        return [*map(_content_of, self._on_host), *((t.dtype, t.shape) for t in self._on_device)]
 
-    def has_changed(self, *, may_wait: bool = True) -> bool:
-        """Return whether the object has changed since the mark was taken.
-
-        Args:
-            may_wait: False: a tensor on a device counts as changed only if its version has.
-        """
+    def has_changed(self) -> bool:
+        """Return whether the object has changed since then. This waits for its devices."""
         if not _are_same(self._elements, self._read_elements()):
             return True
         if self._contents != self._read_contents():
             return True
-        return may_wait and self._device_sums != _checksums(self._on_device)
-
-    def __eq__(self, other: object) -> bool:
-        return (
-            isinstance(other, Mark)
-            and _are_same([self._value, *self._elements], [other._value, *other._elements])
-            and (self._contents, self._device_sums) == (other._contents, other._device_sums)
-        )
-
-    __hash__ = None  # type: ignore[assignment]
-
-
-def mark_of(value: Any) -> Mark:
-    """Return something that compares unequal after the value has changed. It reads all of it."""
-    return Mark(value, Classifier())
+        return self._device_sums != _checksums(self._on_device)
 
 
 def is_same(first: Any, now: Any) -> bool:

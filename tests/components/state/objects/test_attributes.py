@@ -18,9 +18,9 @@ from torch.nn.utils import prune
 from resilient.errors import ConfigError
 from resilient.state.objects import marks
 from resilient.state.objects.attributes import Attributes
-from resilient.state.objects.marks import mark_of
+from resilient.state.objects.marks import Mark
 from resilient.state.objects.nested import with_nested
-from resilient.state.objects.walk import is_value
+from resilient.state.objects.walk import Classifier, is_value
 from tests.components.state.test_rank_state import Meter, attached, committed, restored
 
 HOLDERS = ["module", "callback", "plain"]
@@ -272,7 +272,7 @@ REPEATING = {
 def test_a_view_that_repeats_its_elements_is_not_expanded(name):
     view = REPEATING[name](row := torch.zeros(4096))
     assert marks.without_repeats(view).nbytes == row.nbytes
-    mark = mark_of(view)
+    mark = Mark(view, Classifier())
     assert mark.cost < 1 << 17 and not mark.has_changed()
     row.data[-1] = 1
     assert mark.has_changed()
@@ -393,9 +393,9 @@ def test_values_and_marks_have_no_limit_of_depth():
     for _ in range(2000):
         value = [value]
     inner.append(value)
-    first = mark_of(value)
-    assert is_value(value) and not is_value(value, max_bytes=100) and first == mark_of(value)
+    first = Mark(value, Classifier())
+    assert is_value(value) and not is_value(value, max_bytes=100) and not first.has_changed()
     inner[2].data += 1
-    assert first != mark_of(value)
+    assert first.has_changed()
     inner.append(print)
     assert not is_value(value)
