@@ -52,7 +52,8 @@ NEEDED: Names = {
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
     # tensors.py, and `plain_storage` of interception.py
     "torch:": "_assert_async _disable_dynamo",
-    "torch:Tensor": "_backward_hooks _lazy_clone _post_accumulate_grad_hooks _version",
+    "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
+    "_post_accumulate_grad_hooks _version",
     "torch:UntypedStorage": "_cdata",
     "torch:_C": "DisableTorchFunction _current_autograd_node "
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
@@ -60,9 +61,8 @@ NEEDED: Names = {
     "_storage_Use_Count",
     "torch:_C._functorch": "is_functorch_wrapped_tensor",
     "torch.autograd:Variable._execution_engine": "queue_callback",
-    "torch.utils._python_dispatch:": "TorchDispatchMode is_traceable_wrapper_subclass",
+    "torch.utils._python_dispatch:": "is_traceable_wrapper_subclass",
     "torch.utils._pytree:": "tree_leaves tree_map",
-    "torch:ops.aten.add.Tensor": "_schema",
     "torch/_dynamo/eval_frame": "_orig_mod",
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",

@@ -29,15 +29,14 @@ is_traceable_wrapper_subclass = _python_dispatch.is_traceable_wrapper_subclass
 """Return whether the value is a tensor that consists of other tensors, and can list them."""
 
 
-TorchDispatchMode = _python_dispatch.TorchDispatchMode
-"""The base class of a context that sees each operator."""
+def new_wrapper(kind: Any, shape: Any, strides: Any, dtype: torch.dtype, device: Any) -> Tensor:
+    """Return a tensor of a subclass without memory and attributes. No code of this class runs."""
+    return Tensor._make_wrapper_subclass(kind, shape, strides, dtype=dtype, device=device)
 
 
-def written_arguments(operator: Any, args: Any, kwargs: Any) -> list[Any]:
-    """Return the arguments to which a call of an operator writes."""
-    formal = operator._schema.arguments
-    given = dict(zip((argument.name for argument in formal), args, strict=False)) | kwargs
-    return [given.get(argument.name) for argument in formal if argument.is_write]
+def is_wrapper(tensor: Tensor) -> bool:
+    """Return whether a tensor has no memory of its own, so that its attributes have its values."""
+    return has_own_dispatch(tensor) and not Tensor.data_ptr(tensor)
 
 
 def has_own_dispatch(tensor: Tensor) -> bool:
@@ -240,10 +239,10 @@ def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     return bool(getattr(type(optimizer).step, "hooked", False))
 
 
-def has_state_dict_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether a hook takes part in the `state_dict()` of an optimizer."""
+def state_dict_hooks(optimizer: torch.optim.Optimizer) -> list[Any]:
+    """Return the hooks that take part in the `state_dict()` of an optimizer."""
     tables = "_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks"
-    return any(getattr(optimizer, name, None) for name in tables)
+    return [hook for name in tables for hook in getattr(optimizer, name, {}).values()]
 
 
 def complete_optimizer(optimizer: torch.optim.Optimizer) -> None:

@@ -85,36 +85,81 @@ class ByteMomentum(OwnFormat):
             local_tensor(param).sub_(momentum, alpha=0.02)
 
 
+class Quantizer:
+    def __init__(self, device):
+        self.scale = torch.ones(1, device=device)
+        self.format = torch.profiler.ProfilerActivity.CPU  # any enum of C++ in another package
+
+
+class Float8(Tensor):
+    """Has its bytes and an object with its scale in attributes, and does not list them."""
+
+    @staticmethod
+    def __new__(cls, like):
+        return Tensor._make_wrapper_subclass(cls, like.shape, device=like.device)
+
+    def __init__(self, like):
+        self.codes, self.transposed = torch.zeros_like(like, dtype=torch.uint8), None
+        self.quantizer = Quantizer(like.device)
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args=(), kwargs=None):
+        raise AssertionError(f"{function} was called on the whole tensor")
+
+
 class ScaledAdam(OwnFormat):
-    """Has moments with 16 bits whose scales are in an attribute, master weights, and one count of
-    steps in each group. The count is a tensor that the first step creates."""
+    """Keeps its state as the `FusedAdam` of Transformer Engine does if it is aware of precision.
+
+    The moments have 8 and 16 bits. The scales of the second one are in an attribute, by parameter.
+    A weight has the upper half of the bits of its master weight, and the state has the remainder.
+    Each group counts the steps. `state_dict()` returns new tensors with 32 bits.
+    """
 
     def __init__(self, params):
-        super().__init__(params)
+        first, *others = params
+        super().__init__([{"params": [first]}, {"params": others}])
         self._scales, self._overflow = {}, torch.zeros(1, dtype=torch.int)
+        self.ranges = {torch.half: torch.full([1], 3e4), torch.uint8: torch.full([1], 400.0)}
+        self.kernel = torch.lerp
 
     @torch.no_grad()
     def step(self, closure=None):
-        for group in self.param_groups:
-            step = group.setdefault("step", torch.zeros(1, dtype=torch.int)).add_(1)
-            for param in (param for param in group["params"] if param.grad is not None):
-                grad, state = local_tensor(param.grad), self.state[param]
-                if not state:
-                    state["master"] = param.detach().double()
-                    self._scales[param] = {}
-                first = self._update(param, "first", grad, 0.1) / (1 - 0.9**step)
-                second = self._update(param, "second", grad.square(), 0.01) / (1 - 0.99**step)
-                local_tensor(state["master"]).sub_(group["lr"] * first / (second.sqrt() + 1e-8))
-                param.copy_(state["master"])
+        # The count is a tensor for CUDA graphs, and otherwise a number.
+        for group, zero in zip(self.param_groups, (torch.zeros(1).int(), 0), strict=True):
+            group.setdefault("step", zero)
+            group["step"] += 1
+            for param in group["params"]:
+                self._update(param, group["lr"] / (1 - 0.9 ** int(group["step"])))
 
-    def _update(self, param, name, value, weight):
-        state, scales = self.state[param], self._scales[param]
-        if name not in state:
-            state[name], scales[name] = torch.zeros_like(param, dtype=torch.half), torch.ones(1)
-        kept, scale = local_tensor(state[name]), scales[name]
-        moment = (kept * scale).lerp(value, weight)
-        kept.copy_(moment / scale.copy_(moment.abs().max() / 1000 + 1e-20))
-        return moment
+    def _update(self, param, rate):
+        grad, weight, state = local_tensor(param.grad), local_tensor(param), self.state[param]
+        if not state:
+            state |= {"first": Float8(grad), "second": torch.zeros_like(param, dtype=torch.half)}
+            state["remainder"] = torch.zeros_like(param, dtype=torch.int16)
+            self._scales[param] = {"second": grad.new_ones(1)}
+            self.ranges[torch.half] = self.ranges[torch.half].to(grad.device, copy=True)
+        first, second = self.unscaled(param)
+        first, second = self.kernel(first, grad, 0.1), self.kernel(second, grad.square(), 0.1)
+        remainder = local_tensor(state["remainder"])
+        master = (weight.view(torch.int) & ~0xFFFF | remainder.int() & 0xFFFF).view(torch.float)
+        bits = (master - rate * first / (second.sqrt() + 1e-3)).view(torch.int)
+        weight.view(torch.int).copy_(bits & ~0xFFFF), remainder.copy_(bits)
+        moments = zip((first, second), self._kept(param), (torch.uint8, torch.half), strict=True)
+        for moment, (kept, scale), dtype in moments:
+            kept.copy_(moment / scale.copy_(moment.abs().max() / self.ranges[dtype] + 1e-20))
+
+    def _kept(self, param):
+        first, second = self.state[param]["first"], local_tensor(self.state[param]["second"])
+        assert first.quantizer.format == torch.profiler.ProfilerActivity.CPU
+        yield first.codes.view(torch.float8_e4m3fn), first.quantizer.scale
+        yield second, self._scales[param]["second"]
+
+    def unscaled(self, param):
+        return [kept.float() * scale for kept, scale in self._kept(param)]
+
+    def state_dict(self):
+        moments = map(self.unscaled, self.state)
+        return Optimizer.state_dict(self) | {"state": dict(enumerate(moments))}
 
 
 class Slow(OwnFormat):

@@ -285,7 +285,9 @@ class LiveState:
             return False
         snapshot, metadata = state.snapshot, state.snapshot.metadata
         large = self.rank_state.large_buffers() | of_rank.tensors
-        values = encode([metadata.fields, sorted(undivided_values(metadata).items())])
+        optimizers = sorted(metadata.optimizers.items())
+        groups = [group.hyperparameters for _, saved in optimizers for group in saved.groups]
+        values = encode([metadata.fields, groups, sorted(undivided_values(metadata).items())])
         value = digest_of(state.watch.digest() + WriteWatch(large).digest() + values)
         record = with_digest(metadata.record, snapshot.step, value)
         snapshot.metadata = structs.replace(metadata, record=record)

@@ -6,6 +6,7 @@ then moves the state to the ranks that need it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Set
 from contextlib import suppress
 
@@ -20,12 +21,14 @@ from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.sources import LoadedParts, Sources, StateSource, copies_in
 from resilient.state.manifest import Placement, StateDivision
+from resilient.state.moving.reshard import first_names
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, find_owners
 from resilient.state.places import checkpoint_reader
-from resilient.state.small.rank_state import num_sections_in
+from resilient.state.small.rank_state import num_sections_in, record_of
+from resilient.state.snapshot import StateSnapshot
 
 
 class Resumption:
@@ -102,7 +105,7 @@ class Resumption:
         if is_initial:
             restoration.begin()
         else:
-            self._restore(restoration, holdings, predecessor)
+            self._name_computed(registry, self._restore(restoration, holdings, predecessor))
             for shard in registry.shards.values():
                 shard.restored()
                 confirm()
@@ -143,8 +146,8 @@ class Resumption:
 
     def _restore(
         self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
-    ) -> None:
-        """Give the objects the state of the resume point from memory or disk. Collective."""
+    ) -> StateSnapshot:
+        """Give the objects the state of the resume point, and return this state. Collective."""
         context, live = self._context, self._live
         point, record, others = context.resume_point, holdings.record, []
         snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
@@ -161,6 +164,19 @@ class Resumption:
                 data = checkpoint_reader.load_record(context.directory(), point.step, old)
                 others = [data] if data else []
         restoration.restore_rank(live.rank_state, snapshot, record, others)
+        return snapshot
+
+    def _name_computed(self, registry: ProtectedObjects, snapshot: StateSnapshot) -> None:
+        """Name the values that an optimizer may have computed from another number of ranks."""
+        context, num_old = self._context, math.prod(record_of(snapshot.metadata.record).layout)
+        if context.rank or not snapshot.step or num_old == context.world_size:
+            return
+        if paths := [path for entry in registry.optimizers for path in entry.computed_values()]:
+            context.note(
+                f"these values are as an optimizer has computed them on {num_old} ranks: "
+                f"{first_names(paths)}. If one of them depends on the number of ranks, compute it "
+                "in each step, or keep it in a number that the constructor assigns"
+            )
 
     def _placement_on_disk(self) -> Placement | None:
         """Return the placement of the resume point, if this is a checkpoint on disk."""

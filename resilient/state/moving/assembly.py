@@ -33,7 +33,11 @@ from resilient.state.manifest import (
 from resilient.state.moving.reshard import first_names, reshard
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import ProtectedOptimizer, undivided_values
+from resilient.state.objects.optimizers import (
+    ProtectedOptimizer,
+    hyperparameters_in,
+    undivided_values,
+)
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
@@ -61,12 +65,15 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
         cut: the tensors that a mesh axis divides.
         states: `OptimizerMetadata.state` of each optimizer.
         undivided: the state of the optimizers that belongs to no parameter, by path.
+        hyperparameters, made_as: those of all optimizers, by path; see `OptimizerMetadata`.
     """
 
     own: dict[str, _OwnTensor]
     cut: dict[str, None]
     states: dict[str, dict[str, Node]]
     undivided: dict[str, Node]
+    hyperparameters: dict[str, Node]
+    made_as: dict[str, str]
 
 
 _Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
@@ -106,16 +113,17 @@ def assemble(
     found = gather_grouped([(_report_of(its), shard) for shard, its in parts.items()], int, group)
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
-    _check_undivided(reports)
+    _check_undivided(reports, note if link.rank == 0 else lambda line: None)
     if left_out and link.rank == 0:
         note(
             "these buffers were created or resized after job.protect(), and differ between the "
             f"ranks, so they cannot be resharded, and begin again: {first_names(left_out)}"
         )
     _make_buffers(registry, old, group)
+    made_as = dict(pair for report, _ in reports for pair in report.made_as.items())
     for optimizer in registry.optimizers:
-        state = _merged_state(optimizer.name, reports)
-        _make_state(optimizer, replace(metadata.optimizers[optimizer.name], state=state), old)
+        saved, state = metadata.optimizers[optimizer.name], _merged_state(optimizer.name, reports)
+        _make_state(optimizer, replace(saved, state=state, made_as=made_as), old)
     new = registry.read_tensors()
     new.buffers = {name: its for name, its in new.buffers.items() if name not in left_out}
     held = {shard: dict(parts.pop(shard).tensors) for shard in list(parts)}
@@ -154,6 +162,8 @@ def _report_of(part: Part) -> bytes:
         dict.fromkeys(name for name, its in entries.items() if its.axes),
         {name: its.state for name, its in part.metadata.optimizers.items()},
         undivided_values(part.metadata),
+        hyperparameters_in(part.metadata),
+        dict(pair for saved in part.metadata.optimizers.values() for pair in saved.made_as.items()),
     )
     return encode(report)
 
@@ -183,16 +193,21 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
     return left_out
 
 
-def _check_undivided(reports: _Reports) -> None:
-    """Raise ConfigError unless one part can give all ranks the attributes of the optimizers."""
-    first, *others = (report.undivided for report, _ in reports)
-    for values in others:
-        for path in sorted(first.keys() | values.keys()):
-            if encode(first.get(path)) != encode(values.get(path)):
-                raise ConfigError(
-                    f"{path} differs between the ranks, so it cannot be resharded: continue on "
-                    "the same mesh"
-                )
+def _check_undivided(reports: _Reports, note: Callable[[str], None]) -> None:
+    """Raise ConfigError unless one part can give all ranks the attributes of the optimizers. Name
+    the hyperparameters that differ."""
+    for path in _differing(*(report.undivided for report, _ in reports)):
+        raise ConfigError(
+            f"{path} differs between the ranks, so it cannot be resharded: continue on the same "
+            "mesh"
+        )
+    if paths := _differing(*(report.hyperparameters for report, _ in reports)):
+        note(f"{first_names(paths)} differs between the old ranks, and all now have that of one")
+
+
+def _differing(*of_parts: dict[str, Node]) -> list[str]:
+    paths = sorted({path for values in of_parts for path in values})
+    return [path for path in paths if len({encode(values.get(path)) for values in of_parts}) > 1]
 
 
 def _refusal(name: str, has_cut_parameter: bool) -> ConfigError:
@@ -271,5 +286,10 @@ def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: La
         return made[name]
 
     state = {name: saved.state[its] for name, its in old_names.items() if its in saved.state}
+    made_as = dict(saved.made_as)
+    for name, old_name in old_names.items():
+        for paths in saved.made_as.items() if name != old_name else ():
+            path, first = (with_parameter(f"{each}.", old_name, name)[:-1] for each in paths)
+            made_as[path] = first
     optimizer.load_state_dict(saved)
-    optimizer.write_state(replace(saved, state=state), make, {})
+    optimizer.write_state(replace(saved, state=state, made_as=made_as), make, {})

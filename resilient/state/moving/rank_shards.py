@@ -31,7 +31,7 @@ from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
 from resilient.state.moving.sharding import Layouts
 from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import undivided_values
+from resilient.state.objects.optimizers import hyperparameters_in, undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of, without
 from resilient.state.parts import Part, as_part
@@ -233,14 +233,15 @@ def _summarize_live(registry: ProtectedObjects) -> dict[str, _TensorSummary]:
 
 
 def _summarize(snapshot: StateSnapshot) -> dict[str, _TensorSummary]:
-    """Describe the parameters, the optimizer state and the attributes of the optimizers."""
+    """Describe the parameters, and the state, the groups and the attributes of the optimizers."""
     tensors, entries = snapshot.parameters | snapshot.states, snapshot.entries
     sums = checksums_of(tensors)
     found = {
         k: _TensorSummary(sums[k], dtype_name(t.dtype), (*t.shape,), entries[k].is_attribute)
         for k, t in tensors.items()
     }
-    for path, node in undivided_values(snapshot.metadata).items():
+    values = undivided_values(snapshot.metadata) | hyperparameters_in(snapshot.metadata)
+    for path, node in values.items():
         found.setdefault(path, _TensorSummary(digest_of(encode(node)), "", ()))
     return found
 

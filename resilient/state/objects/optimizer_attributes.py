@@ -7,29 +7,23 @@ be the number of the rank, so it stays as the set-up has made it.
 
 The objects that the set-up has made are *anchors*; see values.py. A saved value refers to an anchor
 by its path, and a restore writes into it. So other names for it stay valid, and so do its views.
-What cannot be saved is *left out*, and a line names it when it changes.
+What cannot be saved is *left out*, and a line names it when it changes; see optimizer_probe.py.
 """
 
 from __future__ import annotations
 
-import io
 import logging
-import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
-from enum import Enum
 from functools import cached_property
-from itertools import islice
-from operator import is_, setitem
-from pathlib import PurePath
-from types import FunctionType
+from operator import setitem
 from typing import Any, NamedTuple
 
 import numpy
 import torch
 import torch.distributed as dist
-from torch import Tensor, UntypedStorage, nn
+from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -47,29 +41,41 @@ from resilient.state.objects.optimizer_values import (
     plain_parts,
     unpacked,
 )
-from resilient.state.objects.values import is_generator, is_plain_object
-from resilient.state.objects.walk import ATOMS, attributes_of
+from resilient.state.objects.values import (
+    fill,
+    is_generator,
+    is_plain_object,
+    read_generator,
+    write_generator,
+)
+from resilient.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    COPIED,
+    IS_CODE,
+    PROTECTED,
+    UNREADABLE,
+    Ruling,
+    attributes_of,
+    belongs_to,
+    is_constant,
+    is_value,
+    walk,
+)
 from resilient.state.snapshot import Tensors, local_of, same_bits
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import (
     OPTIMIZER_BOOKKEEPING,
     has_own_dispatch,
     is_dtensor,
+    is_traceable_wrapper_subclass,
     local_tensor,
-    version_of,
 )
 
 MAX_PARTS = 100_000
 """An object with more parts is data, and no helper of the optimizer."""
 
-MAX_WATCHED = 4096
-"""The number of parts that are watched in an object that is left out."""
-
-_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
-_CONSTANTS = (
-    *(Enum, complex, range, PurePath, logging.Logger, numpy.generic),
-    *(torch.dtype, torch.device, torch.Stream, dist.ProcessGroup, dist.DeviceMesh),
-)
+_HANDLES = (logging.Logger, torch.Stream, dist.ProcessGroup, dist.DeviceMesh)
 _DELETED = (TAG, "deleted")
 _WHOLE = ""  # the only key of an anchor that has no keys of its own, such as a list
 
@@ -78,7 +84,7 @@ def _items_of(value: Any) -> Mapping[Any, Any]:
     """Return the items of a container or the attributes of an object, without torch's own."""
     if isinstance(value, dict):
         return value
-    if isinstance(value, _CONTAINERS):
+    if isinstance(value, CONTAINERS):
         return dict(enumerate(value))
     items = attributes_of(value).items()
     if not isinstance(value, Optimizer):
@@ -96,6 +102,8 @@ def _is_container(value: Any) -> bool:
 
 
 def _is_dense(tensor: Tensor) -> bool:
+    if has_own_dispatch(local := local_tensor(tensor)) and not is_traceable_wrapper_subclass(local):
+        return False  # its other attributes may have state, too
     parts = plain_parts(tensor, "").values()
     with suppress(ConfigError):
         for part in parts:
@@ -104,23 +112,16 @@ def _is_dense(tensor: Tensor) -> bool:
     return False
 
 
-def _parts_below(value: Any, is_open: Callable[[Any], bool]) -> Iterator[Any]:
-    """Yield an object, and the objects inside it at any depth, the nearest ones first."""
-    todo, seen = deque([value]), {id(value)}
-    while todo:
-        yield (value := todo.popleft())
-        for part in _items_of(value).values() if is_open(value) else ():
-            if type(part) not in ATOMS and id(part) not in seen:
-                seen.add(id(part))
-                todo.append(part)
+def _is_stateless(value: Any) -> bool:
+    return is_constant(value) or isinstance(value, _HANDLES)
 
 
 def _has_attributes(value: Any) -> bool:
-    is_closed = isinstance(value, _CONSTANTS) or type(value).__module__.startswith("resilient.")
+    is_closed = _is_stateless(value) or belongs_to(type(value), ["resilient"])
     return isinstance(value, Optimizer) or (is_plain_object(value) and not is_closed)
 
 
-def is_helper(value: Any, optimizer: Optimizer, foreign: Collection[int]) -> bool:
+def _is_helper(value: Any, optimizer: Optimizer, foreign: Collection[int]) -> bool:
     """Return whether an object is a part of the optimizer, because it consists of values.
 
     A trainer refers back to the optimizer, and a writer of logs has a file or a thread.
@@ -128,25 +129,17 @@ def is_helper(value: Any, optimizer: Optimizer, foreign: Collection[int]) -> boo
     if isinstance(value, (Optimizer, LRScheduler)):
         return True
 
-    def is_open(part: Any) -> bool:
-        return id(part) not in foreign and (_is_container(part) or _has_attributes(part))
+    def classify(part: Any) -> Ruling:
+        if id(part) in foreign or _is_stateless(part):
+            return PROTECTED
+        if _is_container(part) or _has_attributes(part) or isinstance(part, Tensor):
+            return COPIED
+        return IS_CODE if callable(part) else COPIED if is_value(part) else UNREADABLE
 
-    for count, part in enumerate(_parts_below(value, is_open)):
-        is_value = isinstance(part, (Tensor, numpy.ndarray, *_CONSTANTS)) or is_generator(part)
-        is_known = is_value or is_open(part) or callable(part) or id(part) in foreign
-        if part is optimizer or count > MAX_PARTS or not is_known:
-            return False
-    return _has_attributes(value)
-
-
-def _read_generator(generator: Any) -> Any:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes()
-    if isinstance(generator, random.Random):
-        return generator.getstate()
-    if isinstance(generator, numpy.random.RandomState):
-        return generator.get_state(legacy=False)
-    return generator.bit_generator.state
+    return _has_attributes(value) and all(
+        part is not optimizer and ruling != UNREADABLE and count <= MAX_PARTS
+        for count, (_, part, ruling) in enumerate(walk("", value, classify))
+    )
 
 
 def _write_item(anchor: Any, key: Any, value: Any) -> None:
@@ -158,14 +151,8 @@ def _write_item(anchor: Any, key: Any, value: Any) -> None:
         anchor.update(value) if isinstance(anchor, set) else anchor.extend(value)
     elif isinstance(anchor, numpy.ndarray):
         anchor[...] = value
-    elif isinstance(anchor, torch.Generator):
-        anchor.set_state(torch.frombuffer(bytearray(value), dtype=torch.uint8))
-    elif isinstance(anchor, random.Random):
-        anchor.setstate(value)
-    elif isinstance(anchor, numpy.random.RandomState):
-        anchor.set_state(value)
-    elif isinstance(anchor, numpy.random.Generator):
-        anchor.bit_generator.state = value
+    elif is_generator(anchor):
+        write_generator(anchor, torch.tensor(value) if type(value) is numpy.ndarray else value)
     elif value is not _DELETED:
         object.__setattr__(anchor, key, value)
     elif key in attributes_of(anchor):
@@ -180,22 +167,10 @@ def _content_of(anchor: Any) -> Mapping[Any, Any]:
         return {_WHOLE: set(anchor)}
     if isinstance(anchor, numpy.ndarray):
         return {_WHOLE: anchor.copy()}
-    return {_WHOLE: _read_generator(anchor)} if is_generator(anchor) else _items_of(anchor)
-
-
-def _refill(made: Any, new: Any) -> bool:
-    """Give a container, an array or an object the content of another one, if this fits."""
-    if type(made) is not type(new):
-        return False
-    if type(made) is numpy.ndarray:
-        if (made.shape, made.dtype) != (new.shape, new.dtype) or not made.flags.writeable:
-            return False
-    elif not isinstance(made, (list, deque, set)):
-        for key in list(_items_of(made)):
-            _write_item(made, key, _DELETED)
-    for key, value in _content_of(new).items():
-        _write_item(made, key, value)
-    return True
+    if not is_generator(anchor):
+        return _items_of(anchor)
+    _, state = read_generator(anchor)
+    return {_WHOLE: state.numpy() if isinstance(state, Tensor) else state}
 
 
 def mutables_in(value: Any, path: str, known: KnownNames) -> Iterator[tuple[str, Any, Any, Any]]:
@@ -216,7 +191,8 @@ def mutables_in(value: Any, path: str, known: KnownNames) -> Iterator[tuple[str,
 def put_back(state: dict[Any, Any], path: str, known: KnownNames, made: Mapping[str, Any]) -> None:
     """Move the content of a restored state into the objects of the set-up, which are by path."""
     for below, new, parent, key in mutables_in(state, path, known):
-        if below in made and _refill(made[below], new) and not isinstance(parent, tuple):
+        is_filled = below in made and fill(made[below], new) is not new
+        if is_filled and not isinstance(parent, tuple):
             is_indexed = isinstance(parent, (dict, list, deque))
             (setitem if is_indexed else object.__setattr__)(parent, key, made[below])
 
@@ -229,50 +205,6 @@ class _Item(NamedTuple):
     value: Any
 
 
-class _LeftOut:
-    """Watches an object that is not restored. What this sees only chooses a line."""
-
-    def __init__(self, value: Any, foreign: Collection[int]) -> None:
-        def is_open(part: Any) -> bool:
-            is_small = isinstance(part, _CONTAINERS) and len(part) <= MAX_WATCHED
-            is_object = isinstance(part, nn.Module) or _has_attributes(part)
-            return id(part) not in foreign and (is_small or is_object)
-
-        self._cells = (
-            getattr(value, "__closure__", None) or () if type(value) is FunctionType else ()
-        )
-        self._captured = self._read_cells()
-        # A compiled function captures objects of the compiler, whose changes mean nothing.
-        inside = [x for x in self._captured if not _has_attributes(x)] if self._cells else [value]
-        parts = list(islice(_parts_below(inside, is_open), MAX_WATCHED))
-        tensors = (part for part in parts if isinstance(part, Tensor) and id(part) not in foreign)
-        self._tensors = [tensor for tensor in tensors if not tensor.is_inference()]
-        self._generators = list(filter(is_generator, parts))
-        self._marks = self._read_marks()
-        self._is_iterator = any(
-            isinstance(part, Iterator) and not isinstance(part, io.IOBase) for part in inside
-        )
-        self._watch = ContainerWatch()
-        for part in filter(is_open, parts):
-            self._watch.add(part)
-        self._watch.begin()
-
-    def _read_cells(self) -> list[Any]:
-        with suppress(ValueError):  # a variable has no value yet
-            return [cell.cell_contents for cell in self._cells]
-        return []
-
-    def _read_marks(self) -> list[Any]:
-        states = map(_bytes_of, map(_read_generator, self._generators))
-        return [*map(version_of, self._tensors), *states]
-
-    def may_have_changed(self) -> bool:
-        is_same = self._marks == self._read_marks() and not self._watch.has_changed()
-        return self._is_iterator or not (
-            is_same and all(map(is_, self._captured, self._read_cells()))
-        )
-
-
 class OptimizerAttributes:
     """The attributes of one optimizer, in one call of the train function.
 
@@ -280,7 +212,7 @@ class OptimizerAttributes:
         anchors: by path. An object may have several paths.
         paths: the path with which a saved value refers to each anchor, by id.
         filled: the ids of the anchors whose content is saved. The others are only referred to.
-        foreign: the ids in the argument with this name.
+        left_out: the other anchors that may have state, by path.
         protected: the objects that have names of their own, by id.
         lines: what the user should read. The caller removes them.
 
@@ -293,14 +225,14 @@ class OptimizerAttributes:
     def __init__(
         self, roots: dict[str, Any], known: KnownNames, foreign: Mapping[int, Any]
     ) -> None:
-        self._roots, self.foreign = roots, frozenset(foreign)
+        self._roots = roots
         self.protected = {key: value for key, value in foreign.items() if value is not None}
         self.optimizer = next(iter(roots.values()))
         self.anchors: dict[str, Any] = {}
         self.paths: dict[int, str] = {}
         self.filled: set[int] = set()
         self.lines: list[str] = []
-        self._left_out: dict[str, _LeftOut] = {}
+        self.left_out: dict[str, Any] = {}
         # A restored value stays saved, because a new process may begin with another one.
         self._restored: set[tuple[int, Any]] = set()
         self._find_anchors(known, foreign)
@@ -334,12 +266,11 @@ class OptimizerAttributes:
         if is_array or is_generator(value) or (isinstance(value, Tensor) and _is_dense(value)):
             self.filled.add(id(value))
             return False
-        if _is_container(value) or is_helper(value, self.optimizer, foreign):
+        if _is_container(value) or _is_helper(value, self.optimizer, foreign):
             self.filled.add(id(value))
             return True
-        is_code = callable(value) and not (_has_attributes(value) or isinstance(value, nn.Module))
-        if getattr(value, "__closure__", None) if is_code else not isinstance(value, _CONSTANTS):
-            self._left_out[path] = _LeftOut(value, {*foreign, id(self.optimizer)})
+        if not _is_stateless(value):
+            self.left_out[path] = value
         return False
 
     def items_in(self, value: Any, read: Callable[[Any], Mapping[Any, Any]]) -> Mapping[Any, Any]:
@@ -396,13 +327,6 @@ class OptimizerAttributes:
         self.anchors = {path: value for path, value in self.anchors.items() if id(value) not in ids}
         self.paths = {key: path for key, path in self.paths.items() if key not in ids}
         self.filled -= ids
-
-    def check_left_out(self) -> None:
-        """Add a line if an object has changed that is not restored."""
-        changed = [path for path, watch in self._left_out.items() if watch.may_have_changed()]
-        self._name(changed)
-        for path in changed:
-            del self._left_out[path]
 
     def _name(self, paths: list[str]) -> None:
         if paths:
@@ -604,6 +528,6 @@ def driven_by(optimizer: Optimizer) -> dict[str, Optimizer]:
             groups = getattr(part, "param_groups", ()) if isinstance(part, Optimizer) else ()
             if any(id(param) in own for group in groups for param in group["params"]):
                 found[below] = part
-            elif _is_container(part) or is_helper(part, optimizer, ()):
+            elif _is_container(part) or _is_helper(part, optimizer, ()):
                 todo.append((below, part))
     return found

@@ -6,7 +6,8 @@ No tensor is copied. A value that `encoding.pack` does not know becomes a tuple 
 * A protected parameter, or its `id`, becomes its name.
 * A tensor that consists of other tensors, such as a moment with 8 bits, becomes these tensors.
 * A view of another tensor of the optimizer becomes its place in that tensor.
-* An object of the optimizer's own package becomes its attributes.
+* An object of the optimizer's own package becomes its attributes. So does a tensor of this package
+  that has no memory of its own.
 
 A saved state names classes, but imports nothing, and calls no constructor that the script does not
 call itself: a tensor is built by `__tensor_unflatten__`, and an object only gets its attributes.
@@ -17,9 +18,8 @@ from __future__ import annotations
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
-from enum import Enum
 from functools import cached_property
-from itertools import chain
+from itertools import chain, islice
 from operator import is_
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -32,12 +32,15 @@ from resilient.errors import ConfigError
 from resilient.state.encoding import Node, unpack
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import ATOMS, attributes_of
+from resilient.state.snapshot import on_device
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import (
     has_own_dispatch,
     is_dtensor,
     is_traceable_wrapper_subclass,
+    is_wrapper,
     local_tensor,
+    new_wrapper,
     with_local_tensor,
 )
 
@@ -71,16 +74,23 @@ class KnownNames(NamedTuple):
         """Return a class of which a saved state may create objects, or None."""
         if (module, name) == ("types", "SimpleNamespace"):
             return SimpleNamespace
-        found: Any = sys.modules.get(module) if module.partition(".")[0] in self.packages else None
+        found: Any = sys.modules.get(module)
         for part in name.split("."):
             found = getattr(found, "__dict__", {}).get(part)
-        return found if isinstance(found, type) and found.__module__ == module else None
+        if not isinstance(found, type) or found.__module__ != module:
+            return None
+        return found if module.partition(".")[0] in self.packages or _is_enum(found) else None
 
     def label_of(self, key: Any, index: int) -> tuple[str, str]:
         """Return the text of a key in a path, and the parameter that the key stands for, or ""."""
         if name := self.names.get(key if type(key) is int else id(key)):
             return name, name
         return str(key if type(key) in ATOMS else index), ""
+
+
+def _is_enum(kind: type) -> bool:
+    """Return whether the objects of a class are constants with names, in Python or in C++."""
+    return hasattr(kind, "__members__")
 
 
 def packages_of(kind: type) -> frozenset[str]:
@@ -195,8 +205,8 @@ class ValueReader:
         name = kind.__module__, kind.__qualname__
         if self.known.class_named(*name) is not kind:
             return value
-        if isinstance(value, Enum):
-            return TAG, "member", *name, value.name
+        if _is_enum(kind):
+            return (TAG, "member", *name, value.name) if value.name in kind.__members__ else value
         if not is_plain_object(value):
             return value
         if (first := self._objects.setdefault(id(value), path)) != path:
@@ -207,8 +217,9 @@ class ValueReader:
 
     def plain_tensor(self, tensor: Tensor, place: TensorPlace, depth: int = 0) -> Any:
         """Return `plain` for a tensor that is no protected parameter."""
-        local = local_tensor(tensor)
-        if is_traceable_wrapper_subclass(local):
+        kind = type(local := local_tensor(tensor))
+        is_own = is_wrapper(local) and self.known.class_named(kind.__module__, kind.__qualname__)
+        if is_own or is_traceable_wrapper_subclass(local):
             return self._take_apart(tensor, place, depth + 1)
         if has_own_dispatch(local):
             raise ConfigError(
@@ -238,15 +249,13 @@ class ValueReader:
                 "than its parameter: use another optimizer, or DistributedDataParallel"
             )
         self.watch.add(local)
-        names, context = local.__tensor_flatten__()
-        inner = {
-            name: self.plain_tensor(
-                getattr(local, name), TensorPlace(f"{path}.{name}", parameter, True), depth
-            )
-            for name in names
-        }
-        kind = type(local).__module__, type(local).__qualname__
+        inner, context = _flattened(local)
+        num_before = len(self.places)
+        inner = self._plain_container(inner, path, parameter, depth)
         context = self.plain(context, f"{path}.context", parameter, depth)
+        for key in list(islice(reversed(self.places), len(self.places) - num_before)):
+            self.places[key] = self.places[key]._replace(is_inner=True)
+        kind = type(local).__module__, type(local).__qualname__
         form = local.shape, local.stride()
         return TAG, "tensor", kind, inner, context, form, parameter if is_like else ""
 
@@ -314,8 +323,8 @@ class ValueBuilder:
             return self._put_together(parameter, *self.build(parts, parameter))
         module, name, content = parts
         kind = _found(self.known.class_named(module, name), f"the class {module}.{name}")
-        if issubclass(kind, Enum):
-            return kind[content]
+        if _is_enum(kind):
+            return kind.__members__[content]
         value = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
         for attribute, part in self.build(content, parameter).items():
             object.__setattr__(value, attribute, part)
@@ -323,14 +332,23 @@ class ValueBuilder:
 
     def _put_together(self, parameter: str, *parts: Any) -> Tensor:
         name, inner, context, (shape, strides), like = parts
-        kind = _found(_tensor_class(name), f"the class {'.'.join(name)}")
+        kind = _found(
+            _tensor_class(name) or self.known.class_named(*name), f"the class {'.'.join(name)}"
+        )
         param = self.known.parameters.get(parameter or like) if like else None
         if param is not None and local_tensor(param).shape != shape:
             raise ConfigError(
                 f"the optimizer state of {parameter or like} is a {kind.__name__}, which cannot be "
                 "resharded: continue on the same mesh"
             )
-        local: Tensor = kind.__tensor_unflatten__(inner, context, shape, strides)
+        if hasattr(kind, "__tensor_unflatten__"):
+            local: Tensor = kind.__tensor_unflatten__(inner, context, shape, strides)
+        else:
+            dtype, device_type = context
+            device = on_device(torch.empty(0, device="cpu"), device_type).device
+            local = new_wrapper(kind, shape, strides, dtype, device)
+            for attribute, part in inner.items():
+                object.__setattr__(local, attribute, part)
         if param is None or not is_dtensor(param):
             return local
         sharded: Tensor = with_local_tensor(
@@ -375,14 +393,23 @@ def placement_of(tensor: Any) -> tuple[Any, ...]:
     return tensor.shape, tensor.device_mesh, *(axis for axis, size in axes if size > 1)
 
 
+def _flattened(tensor: Any) -> tuple[dict[str, Any], Any]:
+    """Return the values of which a tensor consists by name, and what else a new one needs."""
+    if not is_traceable_wrapper_subclass(tensor):
+        return attributes_of(tensor), (tensor.dtype, tensor.device.type)
+    names, context = tensor.__tensor_flatten__()
+    return {name: getattr(tensor, name) for name in names}, context
+
+
 def plain_parts(tensor: Tensor, path: str) -> dict[str, Tensor]:
     """Return the ordinary tensors of which a tensor consists, by path. Most are their only part."""
     local = local_tensor(tensor)
-    if not is_traceable_wrapper_subclass(local):
+    if not (is_traceable_wrapper_subclass(local) or is_wrapper(local)):
         return {path: tensor}
     inner = (
-        plain_parts(getattr(local, name), f"{path}.{name}")
-        for name in local.__tensor_flatten__()[0]
+        plain_parts(part, f"{path}.{name}")
+        for name, part in _flattened(local)[0].items()
+        if isinstance(part, Tensor)
     )
     return {key: part for parts in inner for key, part in parts.items()}
 

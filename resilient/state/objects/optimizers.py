@@ -396,6 +396,26 @@ class ProtectedOptimizer(Protectable):
             self._groups = list(map(ParameterGroup, self._group_nodes, self._names_by_group))
         return self._groups
 
+    def computed_values(self) -> list[str]:
+        """Return the paths of the restored values that may depend on the number of ranks.
+
+        Nothing shows how a value was computed, so this only chooses a line. It leaves out the
+        numbers of steps, the tensors with the shape of their parameter, and torch's own state.
+        """
+        saved = self.state_dict()
+        paths = list(undivided_values(Metadata(optimizers={self.name: saved})))
+        if self._known.packages:
+            for first, group in zip(self.first_groups, self.hyperparameters(), strict=False):
+                keys = group.keys() - self.optimizer.defaults.keys()
+                new = (key for key in keys if not _is_equal(first.get(key), group[key]))
+                paths += (f"{self.name}.param_groups.{key}" for key in new)
+            for param in self.params:
+                state = self.state.get(param, {})
+                for key, value in state.items() if isinstance(state, dict) else [("", state)]:
+                    if getattr(value, "shape", None) != param.shape:
+                        paths.append(f"{self.name}.state.{key}")
+        return sorted({path for path in paths if not path.endswith(".step")})
+
     def check(self, metadata: OptimizerMetadata) -> None:
         """Raise ConfigError if this state belongs to an optimizer with other parameter groups."""
         sizes = self._read_sizes()
@@ -561,6 +581,17 @@ def undivided_values(metadata: Metadata) -> dict[str, Node]:
         if saved.other_state:
             values[f"{name}.state"] = saved.other_state
     return values
+
+
+def hyperparameters_in(metadata: Metadata) -> dict[str, Node]:
+    """Return the numbers and strings in the parameter groups of the optimizers, by path."""
+    return {
+        f"{name}.param_groups.{index}.{key}": pack(value, "", _no_tensor)
+        for name, saved in metadata.optimizers.items()
+        for index, group in enumerate(saved.groups)
+        for key, value in unpack(group.hyperparameters, _no_tensor).items()
+        if key != "param_names"  # torch keeps these for messages, and each stage has its own
+    }
 
 
 def is_counter(key: str, shape: Sequence[int]) -> bool:

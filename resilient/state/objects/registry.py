@@ -170,7 +170,6 @@ class ProtectedObjects:
         """Return the lines about attributes of optimizers that are not restored."""
         lines = []
         for entry in self.optimizers:
-            entry.attributes.check_left_out()
             lines += entry.attributes.lines
             entry.attributes.lines = []
         return lines

@@ -381,6 +381,7 @@ def read_generator(generator: Any) -> tuple[str, Any]:
 
 
 def write_generator(generator: Any, state: Any) -> None:
+    """Give a generator a state of `read_generator`."""
     if isinstance(generator, random.Random):
         generator.setstate(state)
     elif isinstance(generator, numpy.random.Generator):

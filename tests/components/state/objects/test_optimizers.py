@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import gc
 import itertools
+import re
 import threading
 import weakref
 from pathlib import Path
 
+import msgspec
 import numpy
 import pytest
 import torch
@@ -106,7 +108,7 @@ def test_no_commit_copies_the_state(kind):
     train(protected, model, optimizer, range(3))
     make_step(model, optimizer)
     with NewBytes() as counter:
-        protected.commit(4)  # this one also tries `state_dict()`
+        protected.commit(4)
     states = protected.live.snapshot(4).states.values()
     assert {type(tensor) for tensor in states} <= {torch.Tensor, nn.Parameter}
     assert counter.num_bytes < sum(tensor.nbytes for tensor in states) / 4
@@ -186,83 +188,91 @@ def test_what_is_not_restored_is_named_once():
     train(protected, *enter(protected, WithLeftOut), range(3))
     protected.state_copies()
     train(protected, *enter(protected, WithLeftOut, ResumePoint.in_memory(3, (0,))), [3])
-    assert [line.partition(", which")[0] for line in notes] == [
+    assert [re.split(", which|, because", line)[0] for line in notes] == [
         "a fault does not restore optimizer.lock, optimizer.group, optimizer.is_ready",
-        "a fault does not restore optimizer.ticks, optimizer.logbook, optimizer.tick",
+        "rank 0: a fault does not restore optimizer.logbook, optimizer.tick.times, optimizer.ticks",
+        "optimizer.ticks is as the set-up has made it",
     ]
 
 
+TOTALS = {"global": 0}
+
+
+class Reporter:
+    @property
+    def total(self):
+        return TOTALS["global"]
+
+
 def with_outside_state(place):
-    """Return a class whose `state_dict()` has a count, which is equal to one that the job keeps."""
-    counts, in_cpp = [0], torch.Generator()
+    """Return a class whose `state_dict()` has values from outside. Its third step changes one."""
+    counts, of_hook, unread, in_cpp = [0], [0], [0], torch.Generator()
 
     class Outside(kinds.OwnFormat):
         total = 0
 
         def __init__(self, params):
             super().__init__(params)
-            self.count, self.first = 0, params[0]
-            self.first.total = torch.zeros(3)
-            if place == "hook":
-                self.register_state_dict_post_hook(lambda _, saved: saved | {"total": counts[0]})
+            self.count, self.first, self.reporter = 0, params[0], Reporter()
+            self.first.sums = torch.zeros(3)
+            self.register_state_dict_post_hook(lambda _, saved: saved | {"hook": of_hook[0]})
 
         def step(self, closure=None):
-            self.count = counts[0] = Outside.total = self.count + 1
-            self.first.total += 1
-            self.state[self.first]["sum"] = self.first.total + 1
-            in_cpp.manual_seed(self.count)
+            self.count += 1
+            self.first.data += 1
+            if self.count >= 3:
+                {
+                    "state_dict.counts": lambda: counts.append(1),
+                    "Outside.total": lambda: setattr(Outside, "total", self.count),
+                    "model.0.weight.sums": lambda: self.first.sums.data.add_(1),
+                    "model.0.weight.late": lambda: setattr(self.first, "late", 1),
+                    "state_dict.in_cpp": lambda: in_cpp.manual_seed(self.count),
+                    "of_hook": lambda: of_hook.append(1),
+                    "TOTALS": lambda: TOTALS.update({"global": TOTALS["global"] + 1}),
+                    "nowhere": lambda: unread.append(1),
+                }[place]()
 
+        @torch.no_grad()
         def state_dict(self):
-            values = {"closure": counts[0], "class": self.total, "C++": in_cpp}
-            values |= {"parameter": self.first.total.clone(), "nowhere": self.first.detach()}
-            return super().state_dict() | {"total": values[place]}
+            self.first.zero_()  # a call would do harm
+            values = [counts, self.total, in_cpp, self.reporter.total, self.count, self.first]
+            values += self.first.sums, getattr(self.first, "late", None)
+            return super().state_dict() | {"step": values}
 
-    if place == "hook":
-        Outside.state_dict = torch.optim.Optimizer.state_dict
     return Outside
 
 
-@pytest.mark.parametrize("place", ["closure", "class", "parameter", "C++", "hook", "nowhere"])
-def test_state_that_only_state_dict_knows_is_named_at_the_first_commit(place):
-    notes = []
-    model, optimizer = enter(protected := Protected(note=notes.append), with_outside_state(place))
-    train(protected, model, optimizer, [0])
-    line = "the training changes optimizer.state_dict()['total'] outside of the optimizer"
-    expected = [] if place == "nowhere" else [line]
-    assert [note.partition(",")[0] for note in notes] == expected
-    train(protected, model, optimizer, range(1, 4))
-    assert len(notes) == len(expected)
-    assert optimizer.state[optimizer.first]["sum"].tolist() == [5, 5, 5]
-
-
 @pytest.mark.parametrize(
-    ("action", "reason"),
+    "place",
     [
-        (lambda param: 1 / 0, "raises ZeroDivisionError"),
-        (lambda param: param.data.zero_(), "writes to a tensor"),
-        (lambda param: setattr(param, "data", torch.zeros(1)), "writes to a tensor"),
-        (lambda param: torch.rand(1), "draws random numbers"),
-        (lambda param: [torch.empty(1 << 20) for _ in range(99)], "copies large tensors"),
-        (
-            lambda param: torch.ops._c10d_functional.all_reduce(param, "sum", ""),
-            "uses a collective",
-        ),
+        *("state_dict.counts", "Outside.total", "model.0.weight.sums", "model.0.weight.late"),
+        *("state_dict.in_cpp", "of_hook", "TOTALS", "nowhere"),
     ],
 )
-def test_the_trial_call_of_state_dict_does_no_harm(action, reason):
-    class Harmful(Counting):
-        def state_dict(self):
-            return action(self.param_groups[0]["params"][0])
-
-        def __del__(self):
-            freed.append(self.count)
-
-    notes, freed, (plain, _) = [], [], build(list)
-    model, optimizer = enter(protected := Protected(note=notes.append), Harmful)
+def test_state_that_only_state_dict_knows_is_named_at_the_commit_of_its_first_change(place):
+    notes = []
+    model, optimizer = enter(protected := Protected(note=notes.append), with_outside_state(place))
     train(protected, model, optimizer, range(2))
-    gc.collect(0)
-    assert len(notes) == 1 and f"its trial call {reason}" in notes[0]
-    assert same_bits(model, plain) and not freed
+    assert not notes
+    for step in (2, 3):
+        train(protected, model, optimizer, [step])
+        is_named = [note.partition(",")[0].endswith(place) for note in notes]
+        assert is_named == ([] if place == "nowhere" else [True]), notes
+    assert optimizer.first.min() > 3
+
+
+def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_a_fault():
+    class Native(Counting):
+        def state_dict(self):
+            return {"native": msgspec.to_builtins(large)}
+
+    notes, large = [], torch.zeros(1 << 21)
+    protected = Protected(note=notes.append)
+    train(protected, *enter(protected, Native), range(2))
+    protected.state_copies()
+    assert not notes
+    enter(protected, Native, ResumePoint.in_memory(2, (0,)))
+    assert notes[0].startswith("state_dict.large, the state behind to_builtins() is as the set-up")
 
 
 class Prepared(torch.optim.Adagrad):
@@ -385,20 +395,86 @@ def test_with_fsdp2_the_state_follows_another_sharding_or_says_so(tmp_path: Path
     assert note.startswith("optimizer.state.model.0.weight.momentum.codes is not divided like")
 
 
-def count_on_each_rank(rank: int) -> tuple[int, list[str]]:
+def count_on_each_rank(rank: int) -> list[tuple[int, str]]:
+    """Return the count and the first line, for an attribute and for a number in a group."""
+    found = []
+    for values_of in vars, lambda optimizer: optimizer.param_groups[0]:
+        entries, point, notes = Entries(rank), BEGINNING, []
+        entries.state.context.note = notes.append
+        for step in range(2):
+            model, optimizer = build(Counting)
+            entries.enter(None, point, model=model, optimizer=optimizer)
+            values = values_of(optimizer)
+            values["tally"] = values.get("tally", 0) + 1 + rank
+            train(entries.state, model, optimizer, [step])
+            if entries.state.replicas.digests_differ():
+                entries.state.replicas.compare_tensors(has_ddp=True)
+            point = entries.leave()
+        found.append((values["tally"], "".join(notes).partition(" is a shard")[0]))
+    return found
+
+
+def test_a_number_that_differs_between_the_ranks_makes_shards(tmp_path: Path):
+    first, second = run_ranks(tmp_path, 2, count_on_each_rank)
+    words = "tally differs between the ranks, so the state of each rank"
+    assert first == [(2, f"optimizer.{words}"), (2, f"optimizer.param_groups.0.{words}")]
+    assert second == [(4, "")] * 2
+
+
+def join_two_stages(rank: int) -> tuple[list[list[float]], list[str]]:
+    """Return what the views from the set-up show after the stages have become replicas."""
     entries, point, notes = Entries(rank), BEGINNING, []
     entries.state.context.note = notes.append
-    for step in range(2):
-        model, optimizer = build(Counting)
-        entries.enter(None, point, model=model, optimizer=optimizer)
-        optimizer.count += rank
-        train(entries.state, model, optimizer, [step])
-        entries.state.replicas.compare_tensors(has_ddp=True)
+    for mesh, stages in ((2, 1, 1), [rank]), ((1, 2, 1), [0, 1]):
+        model = nn.ModuleDict({str(stage): nn.Linear(2, 2, bias=False) for stage in stages})
+        optimizer, views = torch.optim.SGD(model.named_parameters()), []
+        for param in model.parameters():
+            optimizer.state[param] = state = {"list": [0], "array": numpy.zeros(1), 0: 0}
+            views.append([state, state["list"], state["array"][:]])
+        if entries.enter(mesh, point, model=model, optimizer=optimizer) == 0:
+            for view in views[0]:
+                view[0] = optimizer.param_groups[0]["tally"] = 1 + rank
+            entries.state.commit(1)
         point = entries.leave()
-    return optimizer.count, notes
+    return [[float(view[0]) for view in of_stage] for of_stage in views], notes
 
 
-def test_an_attribute_that_differs_between_the_ranks_makes_shards(tmp_path: Path):
-    (first, notes), (second, _) = run_ranks(tmp_path, 2, count_on_each_rank)
-    assert (first, second) == (2, 4)
-    assert notes[0].startswith("optimizer.count differs between the ranks, so the state of each")
+def test_views_from_the_set_up_follow_a_pipeline_to_another_mesh(tmp_path: Path):
+    (first, (note,)), (second, _) = run_ranks(tmp_path, 2, join_two_stages)
+    assert first == second == [[1] * 3, [2] * 3]
+    assert note.startswith("optimizer.param_groups.0.tally differs between the old ranks")
+
+
+class Dividing(torch.optim.Adam):
+    """Has values from its first step, which could be shares of one rank."""
+
+    def step(self, closure=None):
+        super().step()
+        for values in vars(self), *self.param_groups, *self.state.values():
+            values.setdefault("share", 0.5)
+
+
+def continue_alone(rank: int) -> list[list[str]]:
+    """Return the lines of two optimizers after a restore on two ranks, and after one on one."""
+    found = []
+    for kind in torch.optim.NAdam, Dividing:
+        entries, point, notes = Entries(rank), BEGINNING, []
+        entries.state.context.note = notes.append
+        for step in range(2):
+            model, optimizer = build(kind)
+            entries.enter(None, point, model=model, optimizer=optimizer)
+            train(entries.state, model, optimizer, [step])
+            point = entries.leave()
+        found.append(notes.copy())
+        model, optimizer = build(kind)
+        groups = [torch.distributed.new_group([member]) for member in range(2)]
+        place = {"rank": 0, "world_size": 1, "group": groups[rank]}
+        entries.state.protect({"model": model, "optimizer": optimizer}, resume_point=point, **place)
+        found.append(notes)
+    return found
+
+
+def test_on_another_number_of_ranks_a_line_names_what_an_optimizer_has_computed(tmp_path: Path):
+    (*others, (note,)), _ = run_ranks(tmp_path, 2, continue_alone)
+    assert others == [[]] * 3
+    assert "2 ranks: optimizer.param_groups.share, optimizer.share, optimizer.state.share. " in note
