@@ -162,6 +162,7 @@ class Protected:
             place.mesh,
             generation,
             registry.objects,
+            registry.optimizers,
         )
         options = self.context.own_options(copy_every, needs_first_weights)
         resumption = self._resumption
@@ -177,7 +178,6 @@ class Protected:
         self.replicas.plan_comparison(registry, restoration)
         resumption.settle(resume_point)
         self.replicas.check_restored(restoration)
-        self.replicas.probe_optimizers(registry)
         self.poison.begin()
         self._sealing.seal()
         self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)

@@ -14,7 +14,6 @@ Each of them uses only those above it. Their methods are called from the trainin
     sections.py     adds the changes of a section to the committed step
     sources.py      lists and opens the copies that this process can give
     disk.py         makes the checkpoints on disk
-    optimizer_probe.py  names the values of an optimizer that a restore does not reach
     replicas.py     finds out whether the ranks have the same state
     resumption.py   loads the resume point into the objects of a new generation
 """

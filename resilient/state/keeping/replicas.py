@@ -25,7 +25,6 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.disk import DiskSaver
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.keeping.memory import MemorySaver
-from resilient.state.keeping.optimizer_probe import OptimizerProbe
 from resilient.state.manifest import StateDivision
 from resilient.state.moving import rank_shards, shard_checks
 from resilient.state.moving.restore import Restoration
@@ -72,10 +71,9 @@ class Replicas:
         self._unused: rank_shards.UnusedStates | None = None
         self._has_named_large = False
         self._said: set[str] = set()
-        self._probes: list[OptimizerProbe] = []
 
     def release(self) -> None:
-        self._unused, self.must_compare, self._probes = None, False, []
+        self._unused, self.must_compare = None, False
 
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
         """Compare the ranks in the next step if the restored one had no replicas that could
@@ -147,26 +145,17 @@ class Replicas:
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))
 
-    def probe_optimizers(self, registry: ProtectedObjects) -> None:
-        """Note what `name_left_out` compares with, after the optimizers were restored."""
-        self._probes = [OptimizerProbe(entry, registry) for entry in registry.optimizers]
-        for probe in self._probes if self._context.resume_point.step else ():
-            self._say(probe.blind_spots())
-
     def name_left_out(self) -> None:
         """Say which state of the optimizers is not restored."""
         if (registry := self._live.registry) is not None:
             self._say(registry.take_lines())
-            for probe in self._probes:
-                self._say(probe.changes(registry), is_of_rank=True)
 
-    def _say(self, lines: list[str], *, is_of_rank: bool = False) -> None:
-        """Say each line once. Rank 0 speaks for all, unless a line may hold for one rank alone."""
-        rank = self._context.rank
-        for line in lines if is_of_rank or rank == 0 else ():
+    def _say(self, lines: list[str]) -> None:
+        """Say each line once. The other ranks run the same script."""
+        for line in lines if self._context.rank == 0 else ():
             if line not in self._said:
                 self._said.add(line)
-                self._context.note(f"rank {rank}: {line}" if is_of_rank else line)
+                self._context.note(line)
 
     def compare_owners(self) -> None:
         """Make the state of each rank a shard now, if the restore has given an owner large state

@@ -3,7 +3,7 @@
 **The content of an optimizer chooses how it is kept, and never its class.** The job reads its
 groups, its `state` and its attributes, and uses neither `state_dict()` nor `load_state_dict()`.
 These methods may copy, convert or gather the tensors. optimizer_values.py takes the values apart,
-and optimizer_attributes.py says which attributes are state. keeping/optimizer_probe.py names
+and optimizer_attributes.py says which attributes are state. small/optimizer_probe.py finds
 the state that only these methods know.
 
 The state tensors are not copied. All other values rarely change between two commits. So
@@ -180,6 +180,11 @@ class ProtectedOptimizer(Protectable):
         self.attributes = OptimizerAttributes(
             roots, self._known, {**dict.fromkeys(rates), **foreign}
         )
+
+    def made_parts(self) -> list[Any]:
+        """Return the objects of the set-up into which a restore writes."""
+        anchors, filled = self.attributes.anchors.values(), self.attributes.filled
+        return [*self._made.values(), *(anchor for anchor in anchors if id(anchor) in filled)]
 
     def _mutables(self) -> dict[str, Any]:
         found = mutables_in(self.state, f"{self.name}.state", self._known)

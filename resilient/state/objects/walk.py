@@ -271,7 +271,8 @@ def _is_or_wraps(value: Any, ids: set[int]) -> bool:
         return True
     inner: list[Any] = []
     if issubclass(type(value), nn.Module):
-        inner = [*value.parameters(recurse=False), *value.buffers(recurse=False), *value.children()]
+        buffers = nn.Module.buffers(value, recurse=False)  # Megatron has a list with this name
+        inner = [*value.parameters(recurse=False), *buffers, *value.children()]
     elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
         inner = [value.optimizer]
     return bool(inner) and all(_is_or_wraps(part, ids) for part in inner)

@@ -15,7 +15,7 @@ After a restore, one line names those that are still as the set-up has made them
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
@@ -27,14 +27,17 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from resilient.state.objects.attributes import MODELS, Attributes, AttributeWatch
+from resilient.state.objects.marks import TOO_LARGE
+from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, has_state_dict
-from resilient.state.objects.shard import shards_in
+from resilient.state.objects.shard import Shard, shards_in
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import (
     CODE,
     FRAMEWORKS,
     IS_CODE,
     PLATFORM,
+    UNREADABLE,
     Classifier,
     Fate,
     Ruling,
@@ -46,6 +49,7 @@ from resilient.state.objects.walk import (
     variables_of,
 )
 from resilient.state.small.gradients import CarriedGradients
+from resilient.state.small.optimizer_probe import OptimizerProbe
 from resilient.torch_private import ddp
 from resilient.torch_private.tensors import (
     global_hooks,
@@ -60,6 +64,7 @@ IN_THREAD = "a thread or a Fabric may use it at any time"
 IN_CODE = "it belongs to a function or a class"
 IN_WRAPPER = "it belongs to DistributedDataParallel, and not to the module in it"
 IN_PARAMETER = "only the elements of a parameter are saved"
+OF_OPTIMIZER = "it is outside of the optimizer, or has more than numbers and tensors"
 HOOKS = "the set-up registers other hooks"
 NOT_LOADED = "its load_state_dict() has not brought its changes back"
 NOT_REMADE = "the first step after the restore has not changed it again"
@@ -94,10 +99,12 @@ class LeftOutValues:
         kept: list[Attributes],
         parts: Mapping[str, Any],
         classifier: Classifier,
+        optimizers: Collection[ProtectedOptimizer],
     ) -> None:
         self._objects, self._kept = objects, kept
         restored = [owner for attributes in kept for owner in attributes.owners.values()]
         restored += [part for part in parts.values() if not issubclass(type(part), CODE)]
+        restored += [part for optimizer in optimizers for part in optimizer.made_parts()]
         classifier = classifier.variant([*objects.values(), *restored])
         threads = _Watched(_with_threads(objects, parts), classifier, _in_threads)
         classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))
@@ -110,7 +117,9 @@ class LeftOutValues:
         code += [(name, type(value)) for name, value in objects.items()]
         with_code = classifier.with_code(_is_open)
         wrappers = _wrappers_of(objects)
+        self._probes = list(map(OptimizerProbe, optimizers))
         self._watches = {
+            OF_OPTIMIZER: _Watched({"": self._probes}, classifier, _in_probes),
             IN_THREAD: threads,
             IN_CODE: _Watched(_open_code([*code, *self._hooks.code()], with_code), with_code),
             IN_WRAPPER: _Watched(wrappers, classifier, vars, _names_of_ddp().__contains__),
@@ -151,7 +160,9 @@ class LeftOutValues:
             for watch in self._declaring, *self._kept:
                 watch.look()
         there = self._declaring.changed().union(*(kept.changed() for kept in self._kept))
-        return dict.fromkeys(set(unsaved.loaded) - there, NOT_LOADED)
+        unseen = {path: UNREADABLE.reason for probe in self._probes for path in probe.native}
+        unseen |= self._watches[OF_OPTIMIZER].blind_spots()
+        return unseen | dict.fromkeys(set(unsaved.loaded) - there, NOT_LOADED)
 
     def look(self) -> None:
         """Compare exactly what a step only glances at."""
@@ -198,6 +209,11 @@ class _Watched(AttributeWatch):
     def _find_all(self) -> dict[tuple[str, str], Any]:
         return {k: v for k, v in super()._find_all().items() if not self._is_ignored(k[1])}
 
+    def blind_spots(self) -> dict[str, str]:
+        """Return the reason for each path whose changes a step may miss."""
+        large = {self.path_of(watched.holders[0]): TOO_LARGE for watched in self._glanced_at()}
+        return large | {k: v for w in self._watched for k, v in w.mark.blind_spots.items()}
+
     def changed(self) -> set[str]:
         paths = super().changed() if self.owners else set()
         if old := {key for key in self._changed if not is_constant(self._first.get(key))}:
@@ -214,7 +230,7 @@ class _Watched(AttributeWatch):
 
 def _declares_state(value: Any) -> bool:
     """Return whether the `state_dict()` of an object decides what is restored of it."""
-    is_read = isinstance(value, (nn.Module, Optimizer, GradScaler, DataLoader, Fields))
+    is_read = isinstance(value, (nn.Module, Optimizer, GradScaler, DataLoader, Fields, Shard))
     return has_state_dict(value) and not is_read and not is_of_runtime(type(value))
 
 
@@ -261,6 +277,10 @@ def _in_threads(owner: Any) -> dict[str, Any]:
         return script_values_in(owner)
     parts = attributes_of(owner).items()
     return {f"{key}.{k}": v for key, part in parts for k, v in script_values_in(part).items()}
+
+
+def _in_probes(probes: list[OptimizerProbe]) -> dict[str, Any]:
+    return {path: value for probe in probes for path, value in probe.read().items()}
 
 
 @functools.cache

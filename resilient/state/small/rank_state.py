@@ -55,6 +55,7 @@ from resilient.state.objects.attributes import (
     fields_of,
     watch_hooks,
 )
+from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields, StateDict
 from resilient.state.objects.values import Converter, dump, load
 from resilient.state.objects.walk import Classifier, Fate, Ruling
@@ -304,6 +305,7 @@ class RankState:
         layout: tuple[int, ...],
         generation: int = -1,
         protected: Mapping[str, Any] | None = None,
+        optimizers: Collection[ProtectedOptimizer] = (),
     ) -> None:
         """Begin to watch the modules and the objects that may differ between the ranks.
 
@@ -348,7 +350,9 @@ class RankState:
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
         parts = dict(self._converter.anchored())
-        self._left_out = LeftOutValues(protected or objects, self._watchers, parts, classifier)
+        self._left_out = LeftOutValues(
+            protected or objects, self._watchers, parts, classifier, optimizers
+        )
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.

@@ -188,9 +188,9 @@ def test_what_is_not_restored_is_named_once():
     train(protected, *enter(protected, WithLeftOut), range(3))
     protected.state_copies()
     train(protected, *enter(protected, WithLeftOut, ResumePoint.in_memory(3, (0,))), [3])
-    assert [re.split(", which|, because", line)[0] for line in notes] == [
+    assert [re.split(", which|, but|, because", line)[0] for line in notes] == [
+        "rank 0: optimizer.logbook, optimizer.tick.times has changed",
         "a fault does not restore optimizer.lock, optimizer.group, optimizer.is_ready",
-        "rank 0: a fault does not restore optimizer.logbook, optimizer.tick.times, optimizer.ticks",
         "optimizer.ticks is as the set-up has made it",
     ]
 
@@ -256,7 +256,7 @@ def test_state_that_only_state_dict_knows_is_named_at_the_commit_of_its_first_ch
     assert not notes
     for step in (2, 3):
         train(protected, model, optimizer, [step])
-        is_named = [note.partition(",")[0].endswith(place) for note in notes]
+        is_named = [note.partition(",")[0].endswith(f"{place} has changed") for note in notes]
         assert is_named == ([] if place == "nowhere" else [True]), notes
     assert optimizer.first.min() > 3
 
@@ -272,7 +272,8 @@ def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_
     protected.state_copies()
     assert not notes
     enter(protected, Native, ResumePoint.in_memory(2, (0,)))
-    assert notes[0].startswith("state_dict.large, the state behind to_builtins() is as the set-up")
+    paths = {note.partition(" is as the set-up")[0] for note in notes}
+    assert paths == {"state_dict.large", "the state behind to_builtins()"}
 
 
 class Prepared(torch.optim.Adagrad):
