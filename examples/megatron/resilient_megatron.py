@@ -26,14 +26,15 @@ class MegatronAdapter(Adapter):
 
 
 class MegatronShard(Shard):
-    """The master weights and the optimizer state of this rank."""
+    """The share of this rank in the weights, the master weights and the optimizer state."""
 
     def __init__(self, chunks, optimizer):
         options, model = optimizer.config, chunks[0].config
         is_special = options.use_precision_aware_optimizer or options.optimizer_cpu_offload
         if not options.bf16 or model.fp8 or is_special:
             raise ConfigError("this adapter needs bf16=True, and fp32 master weights on the GPU")
-        self._chunks = chunks
+        self._divided = chunks if options.use_distributed_optimizer else []
+        self.derives_late = chunks[0].ddp_config.overlap_param_gather
         self._optimizers = getattr(optimizer, "chained_optimizers", [optimizer])
         kinds = "tensor_model", "pipeline_model", "expert_model", "expert_tensor"
         self.layout = str([getattr(model, f"{kind}_parallel_size") for kind in kinds])
@@ -43,20 +44,23 @@ class MegatronShard(Shard):
         inner = {f"part{index}": its.optimizer for index, its in enumerate(self._optimizers)}
         return inner | {"random": RandomStates()}
 
+    def tensors(self):
+        # A script may change these without their master weights.
+        lists = (getattr(optimizer, "shard_float16_groups", ()) for optimizer in self._optimizers)
+        shares = (share for groups in lists for group in groups for share in group)
+        return {f"weights.{index}": share for index, share in enumerate(shares)}
+
     def derived(self):
         return [
             p
-            for chunk in self._chunks
+            for chunk in self._divided
             for p in chunk.parameters()
             if p.requires_grad and p.element_size() == 2
         ]
 
     def restored(self):
-        for optimizer in self._optimizers:
-            optimizer._copy_main_params_to_model_params()
-        for chunk in self._chunks:
-            if chunk.ddp_config.use_distributed_optimizer:
-                chunk.start_param_sync(force_sync=True)
+        for chunk in self._divided:
+            chunk.start_param_sync(force_sync=True)
 
 
 class RandomStates(Fields):

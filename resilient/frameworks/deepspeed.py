@@ -1,8 +1,8 @@
 """DeepSpeed's engine with ZeRO 1, 2 or 3 as a `Shard`.
 
-The shard has the master weights and the optimizer state of its rank. The trained parameters of the
-module follow from the master weights of all ranks, so a restore computes them again. Those with one
-element are kept as they are, because scripts clamp them after the step, as with a temperature.
+The shard has the master weights and the optimizer state of its rank. It also has the share of this
+rank in the trained parameters, because a script may change these without their master weights. A
+restore gathers the parameters from the shares of all ranks.
 
 DeepSpeed keeps process groups, counters and whole modules in private global variables. So no
 process runs it twice.
@@ -16,6 +16,7 @@ from typing import Any
 import deepspeed
 import torch
 from deepspeed.ops.adam import DeepSpeedCPUAdam
+from deepspeed.runtime.utils import all_gather_dp_groups
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -79,13 +80,10 @@ class EngineShard(Shard):
         order = [[names.get(id(param)) for param in group] for group in self._groups]
         self.layout = f"ZeRO {int(engine.zero_optimization_stage())} {order}"
         trained = {id(param) for group in self._groups for param in group}
-        self._scalars: dict[str, Tensor] = {}
         self._frozen = nn.ParameterList()  # the partitions, which the module of ZeRO 3 hides
-        for name, param in engine.module.named_parameters():
-            own = getattr(param, "ds_tensor", param).detach()
-            if id(param) in trained and getattr(param, "ds_numel", param.numel()) == 1:
-                self._scalars[name] = own
-            elif id(param) not in trained and self._divides_weights:
+        for param in engine.module.parameters() if self._divides_weights else ():
+            if id(param) not in trained:
+                own = getattr(param, "ds_tensor", param).detach()
                 self._frozen.append(nn.Parameter(own, requires_grad=False))
         self._accumulation = engine.gradient_accumulation_steps()
         self._view = OptimizerView(zero.optimizer, masters)
@@ -103,7 +101,12 @@ class EngineShard(Shard):
         }
 
     def tensors(self) -> dict[str, Tensor]:
-        return self._scalars
+        if self._divides_weights:
+            shares = self._zero.fp16_partitioned_groups_flat
+        else:
+            rank = self._engine.global_rank
+            shares = [by_rank[rank] for by_rank in self._zero.parallel_partitioned_bit16_groups]
+        return {f"weights.{index}": share for index, share in enumerate(shares)}
 
     def derived(self) -> Iterable[Tensor]:
         if self._divides_weights:
@@ -114,17 +117,18 @@ class EngineShard(Shard):
         zero = self._zero
         if isinstance(zero.optimizer, DeepSpeedCPUAdam):
             _count_steps(zero.optimizer)
-        scalars = [(its, its.clone()) for its in self._scalars.values()]
         if self._divides_weights:
             zero._partition_all_parameters()  # a gathered parameter would keep its first values
-            for index in range(len(self._groups)):
-                zero._reassign_or_swap_out_partitioned_parameters(index)
+            if zero.persistent_parameters:
+                zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
         else:
-            zero.update_lp_params()
-        for tensor, value in scalars:
-            tensor.data.copy_(value)
-        if self._divides_weights and zero.persistent_parameters:
-            zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
+            all_gather_dp_groups(
+                zero.bit16_groups_flat,
+                zero.parallel_partitioned_bit16_groups,
+                zero.real_dp_process_group,
+                zero.nccl_start_alignment_factor,
+                zero.allgather_bucket_size,
+            )
 
     def state_dict(self) -> dict[str, Any]:
         scaler = vars(self._zero.loss_scaler)

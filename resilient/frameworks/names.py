@@ -21,8 +21,7 @@ DEEPSPEED: Names = {
     "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary",
     "deepspeed/runtime/fp16/loss_scaler": "cur_scale cur_iter last_overflow_iter cur_hysteresis",
     "deepspeed/runtime/lr_schedules": "_last_lr",
-    "deepspeed/runtime/zero/stage3": "_partition_all_parameters "
-    "_reassign_or_swap_out_partitioned_parameters",
+    "deepspeed/runtime/zero/stage3": "_partition_all_parameters",
     "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
 }
 TORCHTITAN: Names = {

@@ -28,6 +28,7 @@ from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
 from resilient.state.objects.optimizers import undivided_values
 from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.objects.shard import derived_checksums
 from resilient.state.parts import Part, as_part
 from resilient.state.places.frozen import FrozenParameters
 from resilient.state.small.rank_state import (
@@ -353,7 +354,7 @@ class LiveState:
         of_buffers, of_fields = self._copies
         buffers = of_buffers.take(registry.read_buffers(), is_apart=is_apart)
         shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
-        others |= of_fields.take(fields, is_apart=is_apart)
+        others |= of_fields.take(fields, is_apart=is_apart) | derived_checksums(registry.shards)
         parameters = registry.parameters
         if self.keeps_copy:
             old = {} if is_apart else self.tensors()

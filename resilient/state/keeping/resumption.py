@@ -25,6 +25,7 @@ from resilient.state.moving.reshard import first_names
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.objects.shard import wrongly_derived
 from resilient.state.owners import Owners, find_owners
 from resilient.state.places import checkpoint_reader
 from resilient.state.small.rank_state import num_sections_in, record_of
@@ -105,10 +106,7 @@ class Resumption:
         if is_initial:
             restoration.begin()
         else:
-            self._name_computed(registry, self._restore(restoration, holdings, predecessor))
-            for shard in registry.shards.values():
-                shard.restored()
-                confirm()
+            self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
         self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
@@ -165,6 +163,21 @@ class Resumption:
                 others = [data] if data else []
         restoration.restore_rank(live.rank_state, snapshot, record, others)
         return snapshot
+
+    def _complete(
+        self, registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
+    ) -> None:
+        """Compute what follows from the restored state, and name what may be wrong. Collective."""
+        for shard in registry.shards.values():
+            shard.restored()
+            confirm()
+        if paths := wrongly_derived(registry.objects, snapshot.others):
+            self._context.note(
+                f"rank {self._context.rank}: {first_names(paths)} lacks a change of the script, "
+                "because its framework has gathered it again from the shares of all ranks. Make "
+                "such a change on all ranks, and in the way that the framework provides"
+            )
+        self._name_computed(registry, snapshot)
 
     def _name_computed(self, registry: ProtectedObjects, snapshot: StateSnapshot) -> None:
         """Name the values that an optimizer may have computed from another number of ranks."""

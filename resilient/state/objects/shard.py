@@ -6,11 +6,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from contextlib import ExitStack
 from typing import Any
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.patches import patch
 from resilient.state.objects.protectable import Protectable
+from resilient.state.snapshot import Tensors
+from resilient.state.watch import WriteWatch
 
 
 class Shard(Protectable):
@@ -26,10 +29,13 @@ class Shard(Protectable):
             means that this rank has no replica.
         layout: the settings on which the division depends, in any words. A checkpoint with another
             layout is refused.
+        derives_late: the framework completes the derived parameters only after the commit.
+            Otherwise a line names those to which `restored` does not give the bits of the commit.
     """
 
     number: int | None = None
     layout: str = ""
+    derives_late: bool = False
 
     def parts(self) -> Mapping[str, Any]:
         """Return further objects to protect by name, such as modules, optimizers and schedulers.
@@ -39,8 +45,8 @@ class Shard(Protectable):
         return {}
 
     def derived(self) -> Iterable[Tensor]:
-        """Return the parameters of protected modules that the job must neither read nor write, such
-        as weights with 16 bits that follow from master weights."""
+        """Return the parameters of protected modules that the job must neither save nor write, such
+        as weights that are gathered from the shares of all ranks."""
         return ()
 
     def restored(self) -> None:
@@ -140,3 +146,38 @@ def shards_in(objects: Mapping[str, Any]) -> dict[str, Shard]:
 def derived_ids(objects: Mapping[str, Any]) -> set[int]:
     """Return the identities of all results of `Shard.derived`."""
     return {id(its) for shard in shards_in(objects).values() for its in shard.derived()}
+
+
+def derived_checksums(objects: Mapping[str, Any]) -> Tensors:
+    """Return a number for each derived parameter, in a few tensors. This waits for no device."""
+    return {key: _checksums_of(params) for key, params in _complete_derived(objects).items()}
+
+
+def wrongly_derived(objects: Mapping[str, Any], saved: Tensors) -> list[str]:
+    """Return the paths of the parameters that do not fit an earlier `derived_checksums`."""
+    wrong = set[int]()
+    for key, params in _complete_derived(objects).items():
+        before = saved[key].tolist() if key in saved else ()  # it may come from another device
+        found = zip(params, before, _checksums_of(params).tolist(), strict=False)
+        wrong.update(id(param) for param, old, new in found if old and new and old != new)
+    modules = (item for item in objects.items() if wrong and isinstance(item[1], nn.Module))
+    return [
+        k for name, module in modules for k, p in module.named_parameters(name) if id(p) in wrong
+    ]
+
+
+def _complete_derived(objects: Mapping[str, Any]) -> dict[str, list[Tensor]]:
+    found: dict[str, list[Tensor]] = {}
+    for name, shard in shards_in(objects).items():
+        for param in () if shard.derives_late else shard.derived():
+            found.setdefault(f"{name}.derived.{param.device.type}", []).append(param)
+    return found
+
+
+def _checksums_of(params: list[Tensor]) -> Tensor:
+    """Return one number for each parameter. It is 0 while the framework has freed its memory."""
+    numbers = torch.zeros(len(params), dtype=torch.int64, device=params[0].device)
+    for index, param in enumerate(params):
+        for data in WriteWatch({"": param}).on_devices.values() if param.numel() else ():
+            numbers[index] = data.cumsum(0).cumsum_(0).sum() + len(data)
+    return numbers

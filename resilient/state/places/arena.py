@@ -187,7 +187,7 @@ class Arena:
         """Give the large storages a block, and return the block of each tensor that has one.
 
         Some tensors stay outside only because a copy is cheaper: one that the script replaces in
-        each step, and one that is a small part of its storage.
+        each step, and one that is a small part of its storage, unless there is too much to copy.
 
         Raises:
             CheckpointError: a tensor is not an ordinary one on the CPU or on the rank's device.
@@ -202,10 +202,12 @@ class Arena:
             if tensor.nbytes >= MIN_BLOCK_BYTES and not (tensor.is_conj() or tensor.is_neg()):
                 large[name] = storage
         outside = {name: storage for name, storage in large.items() if not _held_block(storage)}
+        partial = {s for s in outside.values() if used_bytes[s] < _MIN_FILLED * s.nbytes()}
+        if sum(used_bytes[storage] for storage in partial) > MAX_COPIED_BYTES:
+            partial.clear()  # such as the share of this rank in the flat weights of ZeRO
         for name, storage in outside.items():
             is_lasting = name not in self._outside_names or storage in self._outside
-            is_filled = used_bytes[storage] >= _MIN_FILLED * storage.nbytes()
-            if is_lasting and is_filled and storage not in self._tried:
+            if is_lasting and storage not in partial and storage not in self._tried:
                 self._tried[storage] = self._try_to_enter(tensors[name])
         self._outside_names, self._outside = set(outside), WeakSet(outside.values())
         return {name: block for name, storage in large.items() if (block := _held_block(storage))}

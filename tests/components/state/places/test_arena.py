@@ -291,6 +291,17 @@ def test_a_seal_says_why_too_much_stays_outside(node, reason):
     assert not node.orphans()
 
 
+def test_a_small_part_of_a_storage_enters_if_it_is_too_large_for_a_copy(node):
+    def seal(arena: Arena) -> None:
+        state = {"share": tensors()["large"].chunk(4)[1]}
+        assert not is_shared(sealed(arena, state)["share"])
+        arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 8
+        assert is_shared(sealed(arena, state)["share"])
+
+    in_killed_process(node, seal)
+    assert node.orphans()
+
+
 def limit_addresses() -> None:
     size = psutil.Process().memory_info().vms + LARGE_BYTES
     resource.setrlimit(resource.RLIMIT_AS, (size, resource.RLIM_INFINITY))

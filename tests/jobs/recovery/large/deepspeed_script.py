@@ -119,7 +119,9 @@ def with_loop(job) -> None:
             engine.step()
             if engine.global_steps > step:
                 own and own.step()
-                with deepspeed.zero.GatheredParameters([frozen.weight, model[4].scale], 0):
+                changed = [frozen.weight, model[4].scale, model[6].weight]
+                with deepspeed.zero.GatheredParameters(changed, 0):
+                    model[6].weight.data[:, ::2] = 0  # the master weights are not pruned
                     frozen.weight.data.mul_(0.9)  # as with an average of the weights
                     model[4].scale.data.clamp_(max=0.9)
                 probe.note(args.out, step, loss.item())

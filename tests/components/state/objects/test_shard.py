@@ -1,0 +1,35 @@
+"""A restore names the derived parameters to which a `Shard` cannot give their old bits."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from resilient.adapter import Shard
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.protect import Protected
+
+
+class Engine(Shard):
+    def __init__(self, derives_late):
+        self.model = nn.ParameterDict({name: torch.ones(4) for name in ("pruned", "freed", "same")})
+        self.derives_late = derives_late
+
+    def derived(self):
+        return self.model.parameters()
+
+
+@pytest.mark.parametrize("derives_late", [False, True])
+def test_a_line_names_a_derived_parameter_that_lacks_a_change(derives_late, tmp_path):
+    notes = []
+    for point in ResumePoint(ResumeKind.INITIAL, 0), ResumePoint(ResumeKind.DISK, 1):
+        protected = Protected(note=notes.append, checkpoint_directory=str(tmp_path))
+        model = (engine := Engine(derives_late)).model
+        objects = {"engine": engine, "model": model}
+        if not protected.protect(objects, resume_point=point, rank=0, world_size=1):
+            model["pruned"].data[1], model["freed"].data = 0, torch.empty(0)
+            protected.commit(1)
+            protected.disk.persist(1, str(tmp_path), waits=True)
+    expected = [] if derives_late else ["rank 0: model.pruned lacks a change of the script"]
+    assert [note.partition(",")[0] for note in notes] == expected
