@@ -1,4 +1,4 @@
-"""Attributes that the classes of a script change while a framework trains, such as counters."""
+"""Attributes that a script changes while a framework trains, such as counters and settings."""
 
 from __future__ import annotations
 
@@ -15,20 +15,23 @@ NAME = "attributes"
 """The name under which an adapter protects the result of `script_attributes`."""
 
 
-def script_attributes(objects: Iterable[Any], frameworks: tuple[str, ...]) -> Attributes:
-    """Return the attributes of each object whose class does not belong to the framework.
+def script_attributes(
+    objects: Iterable[Any], frameworks: tuple[str, ...], **settings: Any
+) -> Attributes:
+    """Return the attributes of the objects of the script, and the settings of all others.
 
     Args:
         objects: the trainer or its callbacks, in the same order in each call of the train function.
         frameworks: the packages whose state the adapter restores itself.
+        settings: further objects of which only the settings count, whatever their classes are.
     """
-    known = {*frameworks, *_BASES, "resilient"}
-    owners = {
-        name: value
-        for name, value in by_class(objects).items()
-        if not known.issuperset(packages_of(value))
-    }
-    return Attributes(owners, frameworks)
+    known, owners = {*frameworks, *_BASES, "resilient"}, {}
+    for name, value in by_class(objects).items():
+        if not known.issuperset(packages := packages_of(value)):
+            owners[name] = value
+        elif packages[0] in frameworks:
+            settings[name] = value
+    return Attributes(owners, frameworks, settings)
 
 
 def by_class(objects: Iterable[Any]) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from resilient.adapter.data import FrameworkLoader, Normalization, skip_first_dr
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.directories import absolute, follow
+from resilient.frameworks.names import packages_of
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
 
 _PACKAGES = ("transformers", "trl", "tokenizers", "datasets")
@@ -157,6 +158,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._resume: Any = None  # the argument `resume_from_checkpoint`
         self._first_epoch = self._num_epochs_begun = 0
         self._continues = job.step > 0  # until the trainer has come to the step
+        self._skips_data = True  # as the script has asked; `run_epoch` overwrites the argument
         self._has_evaluated = False  # before the restored step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = patch(trainer, "train", lambda _: self.train)
@@ -244,7 +246,7 @@ class HuggingFaceAdapter(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Protect everything. The trainer has made its optimizer and its scheduler by now."""
-        trainer = self._trainer
+        trainer, self._skips_data = self._trainer, not args.ignore_data_skip
         if state.global_step:
             self._skip_to_checkpoint()
         self._state.steps_per_epoch = self._steps_per_epoch
@@ -255,7 +257,7 @@ class HuggingFaceAdapter(TrainerCallback):
             "loader": self._loader,
             "trainer": self._state,
             "sums": self._sums,
-            NAME: script_attributes([trainer, *others], _PACKAGES),
+            NAME: script_attributes([trainer, *others], _PACKAGES, **_options_of(trainer)),
         }
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler
@@ -279,10 +281,10 @@ class HuggingFaceAdapter(TrainerCallback):
     def _follow_other_data(self) -> None:
         """Compute the position from the step if the epochs have another length in this start. The
         trainer does the same with its own checkpoints."""
-        per_epoch, args = self._steps_per_epoch, self._trainer.args
+        per_epoch = self._steps_per_epoch
         if self._job.is_start and per_epoch and per_epoch != self._state.steps_per_epoch:
             epoch, num_steps = divmod(self._trainer.state.global_step, per_epoch)
-            self._job.skip_to(self._loader, epoch, 0 if args.ignore_data_skip else num_steps)
+            self._job.skip_to(self._loader, epoch, num_steps if self._skips_data else 0)
             self._state.steps_per_epoch = per_epoch
 
     def _skip_to_checkpoint(self) -> None:
@@ -296,7 +298,7 @@ class HuggingFaceAdapter(TrainerCallback):
             saved = TrainerState.load_from_json(os.path.join(path, TRAINER_STATE_NAME))
             epoch = math.ceil(saved.epoch) - 1
             num_steps = round((saved.epoch - epoch) * saved.max_steps)
-        self._job.skip_to(self._loader, epoch, 0 if args.ignore_data_skip else num_steps)
+        self._job.skip_to(self._loader, epoch, num_steps if self._skips_data else 0)
 
     # ------------------------------------------------------------ epochs
 
@@ -398,6 +400,16 @@ class HuggingFaceAdapter(TrainerCallback):
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         self._job.end_training()
+
+
+def _options_of(trainer: Trainer) -> dict[str, Any]:
+    """Return the arguments of a trainer and the other dataclasses of its framework, by name."""
+    return {
+        name: value
+        for name, value in vars(trainer).items()
+        if dataclasses.is_dataclass(value) and name not in ("state", "control")
+        if not set(_PACKAGES).isdisjoint(packages_of(value))
+    }
 
 
 def trained_objects(trainer: Trainer) -> dict[str, Any]:

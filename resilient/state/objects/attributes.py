@@ -300,10 +300,18 @@ class Attributes(AttributeWatch, Fields):
         owners: the objects, by names that are the same in each call of the train function.
         frameworks: the packages whose state the adapter restores itself. Their objects are left
             alone, and so are the attributes that their classes assign.
+        settings: objects of these packages, by name. Only their public values count, which a
+            callback may change.
     """
 
-    def __init__(self, owners: Mapping[str, Any], frameworks: Iterable[str] = ()) -> None:
-        super().__init__(owners)
+    def __init__(
+        self,
+        owners: Mapping[str, Any],
+        frameworks: Iterable[str] = (),
+        settings: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._settings = dict(settings or {})
+        super().__init__({**owners, **self._settings})
         self._frameworks = (*FRAMEWORKS, *frameworks)
         self._options: dict[str, Any] = {}  # see `_find_options`
         self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
@@ -320,7 +328,8 @@ class Attributes(AttributeWatch, Fields):
     def begin(self, name: str, surroundings: Surroundings) -> None:
         """Take the current values as the first ones. `name` is that of the protected object."""
         self._name, self._surroundings = name, surroundings
-        self._classifier = surroundings.classifier.variant(self.owners.values(), self._frameworks)
+        whole = (owner for path, owner in self.owners.items() if path not in self._settings)
+        self._classifier = surroundings.classifier.variant(whole, self._frameworks)
         self._follow_owners()
         if options := self._find_options():
             self._options, self._classifier = options, self._classifier.variant(options.values())
@@ -354,6 +363,8 @@ class Attributes(AttributeWatch, Fields):
     def _follow_owners(self) -> None:
         self.owners |= self._options
         self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
+        for path, owner in self._settings.items():
+            self._ignored[path] = _no_settings_in(owner, self._ignored[path])
         kinds = set(map(type, self.owners.values()))
         has_others = RecursiveScriptModule in kinds or any(map(has_slots, kinds))
         self._read = _all_attributes if has_others else vars
@@ -362,6 +373,13 @@ class Attributes(AttributeWatch, Fields):
         """Return the names of the attributes that others look after."""
         names = names_of_framework(owner, self._frameworks)
         return names | {"training"} if isinstance(owner, nn.Module) else names
+
+    def _find_all(self) -> dict[_Key, Any]:
+        found = super()._find_all()
+        for key in list(found) if self._settings else ():
+            if key[0] in self._settings and key[1].startswith("_"):
+                del found[key]
+        return found
 
     def _mutable(self) -> Iterator[tuple[_Key, Any]]:
         """Yield the first values that are not flat."""
@@ -784,6 +802,16 @@ def _all_attributes(owner: Any) -> dict[str, Any]:
     """Return `attributes_of`, with the values that a module of TorchScript keeps in C++."""
     scripted = ((name, getattr(owner, name)) for name in scripted_names(owner))
     return attributes_of(owner) | {name: value for name, value in scripted if is_value(value)}
+
+
+def _no_settings_in(owner: Any, assigned: frozenset[str]) -> frozenset[str]:
+    """Return the attributes of an object of a framework that are no settings.
+
+    Args:
+        assigned: those that its class assigns. A dataclass does so only to complete its fields.
+    """
+    others = {name for name, value in attributes_of(owner).items() if not is_value(value, 4096)}
+    return assigned.difference(getattr(type(owner), "__dataclass_fields__", ())) | others
 
 
 def _fits_in_step(cost: int, num_bytes: int) -> bool:

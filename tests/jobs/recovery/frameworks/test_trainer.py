@@ -34,7 +34,7 @@ BY_EPOCH = {
     [
         [],
         [options(gradient_accumulation_steps=2, dataloader_num_workers=1, bf16=True)],
-        [options(**BY_EPOCH)],
+        ["--clip", options(**BY_EPOCH)],
         on_gpus([options(fp16=True)]),
     ],
     ids=["steps", "accumulated", "epochs", "fp16"],

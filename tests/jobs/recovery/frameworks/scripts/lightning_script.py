@@ -106,6 +106,9 @@ class Net(L.LightningModule):
 
     def training_step(self, batch, index):
         script_parts.pass_gate(ARGS, self.global_step)
+        if self.trainer.gradient_clip_val and index == 4:
+            self.trainer.gradient_clip_val *= 0.1
+            self.trainer.fit_loop.max_epochs -= self.current_epoch == 0
         loss = self._loss(batch)
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
         self.accuracy(self.net(batch[0]), batch[1])

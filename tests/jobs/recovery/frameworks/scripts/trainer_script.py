@@ -37,6 +37,7 @@ parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-flos", action="store_true", help="a killed rank may lose those of a step")
 parser.add_argument("--leave-out", type=int, metavar="STEP", help="make no update in this step")
+parser.add_argument("--clip", action="store_true", help="a callback changes the arguments")
 parser.add_argument("--die", action="append", default=[])
 script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
@@ -112,6 +113,12 @@ class LeavesOut(TrainerCallback):
             model.zero_grad()
 
 
+class Clips(TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if ARGS.clip and state.global_step % 4 == 3:
+            args.max_grad_norm *= 0.5
+
+
 class Counts(Trainer):
     """Adds a counter of its own to the log."""
 
@@ -162,7 +169,7 @@ def main(job: resilient.Job) -> None:
         train_dataset=training_data(),
         eval_dataset=Numbers(50, 1),
         data_collator=pad,
-        callbacks=[Dies(), LeavesOut(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
+        callbacks=[Dies(), Clips(), LeavesOut(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
     )
     job.adapt(trainer)
     trainer.train(resume_from_checkpoint=ARGS.resume)
