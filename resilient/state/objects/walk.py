@@ -362,6 +362,8 @@ def variables_of(value: Any) -> dict[str, Any]:
         return {"__self__": value.__self__, "__func__": value.__func__}
     if issubclass(kind, functools.partial):
         return found | {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if issubclass(kind, type) and issubclass(value, Optimizer):
+        found.pop("step", None)  # torch may wrap it as late as in the first `zero_grad()`
     if issubclass(kind, (type, ModuleType)):
         return {name: part for name, part in found.items() if not str(name).startswith("__")}
     return found

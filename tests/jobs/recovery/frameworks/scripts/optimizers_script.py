@@ -16,6 +16,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
+from resilient.state.objects.optimizer_values import plain_parts
+from resilient.torch_private.tensors import tree_leaves
 
 PACKAGES = Path(torch.__file__).parents[1] / "other-optimizers"  # see the Makefile
 sys.path += str(PACKAGES), str(Path(__file__).parents[5])
@@ -74,6 +76,15 @@ def train_plainly(args: argparse.Namespace) -> None:
     dist.destroy_process_group()
 
 
+def assert_not_copied(job: resilient.Job, optimizers: dict) -> None:
+    """Check that the committed step has the very tensors with which the optimizers train."""
+    kept = job._call.context.protected.live.snapshot(job.step).states.values()
+    values = tree_leaves([dict(optimizer.state) for optimizer in optimizers.values()])
+    tensors = filter(torch.is_tensor, values)
+    parts = {id(part) for tensor in tensors for part in plain_parts(tensor, "").values()}
+    assert parts and parts <= set(map(id, kept))
+
+
 @resilient.train
 def train(job: resilient.Job, args: argparse.Namespace) -> None:
     models, optimizers = build(args)
@@ -83,6 +94,7 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
             job.stop()
         make_step(models, optimizers, job.step)
         job.commit()
+        assert_not_copied(job, optimizers)
     save(models, args)
 
 
