@@ -137,7 +137,7 @@ class ScaledAdam(OwnFormat):
             state |= {"first": Float8(grad), "second": torch.zeros_like(param, dtype=torch.half)}
             state["remainder"] = torch.zeros_like(param, dtype=torch.int16)
             self._scales[param] = {"second": grad.new_ones(1)}
-            self.ranges[torch.half] = self.ranges[torch.half].to(grad.device, copy=True)
+            self.ranges |= {key: top.to(grad.device, copy=True) for key, top in self.ranges.items()}
         first, second = self.unscaled(param)
         first, second = self.kernel(first, grad, 0.1), self.kernel(second, grad.square(), 0.1)
         remainder = local_tensor(state["remainder"])
