@@ -106,10 +106,10 @@ class LeftOutValues:
         restored += [part for part in parts.values() if not issubclass(type(part), CODE)]
         restored += [part for optimizer in optimizers for part in optimizer.made_parts()]
         classifier = classifier.variant([*objects.values(), *restored])
-        threads = _Watched(_with_threads(objects, parts), classifier, _in_threads)
+        threads = _LeftOutWatch(_with_threads(objects, parts), classifier, _in_threads)
         classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))
         declaring = {name: value for name, value in objects.items() if _declares_state(value)}
-        self._declaring = _Watched(declaring, classifier)
+        self._declaring = _LeftOutWatch(declaring, classifier)
         params = _parameters_in(objects)
         self._hooks = _Hooks(objects, params)
         self._gradients = CarriedGradients(params, objects.values())
@@ -119,11 +119,11 @@ class LeftOutValues:
         wrappers = _wrappers_of(objects)
         self._probes = list(map(OptimizerProbe, optimizers))
         self._watches = {
-            OF_OPTIMIZER: _Watched({"": self._probes}, classifier, _in_probes),
+            OF_OPTIMIZER: _LeftOutWatch({"": self._probes}, classifier, _in_probes),
             IN_THREAD: threads,
-            IN_CODE: _Watched(_open_code([*code, *self._hooks.code()], with_code), with_code),
-            IN_WRAPPER: _Watched(wrappers, classifier, vars, _names_of_ddp().__contains__),
-            IN_PARAMETER: _Watched(params, classifier, vars, lambda key: key.startswith(_OF_TORCH)),
+            IN_CODE: _LeftOutWatch(_open_code([*code, *self._hooks.code()], with_code), with_code),
+            IN_WRAPPER: _LeftOutWatch(wrappers, classifier, vars, _names_of_ddp().__contains__),
+            IN_PARAMETER: _LeftOutWatch(params, classifier, vars, lambda key: key.startswith(_OF_TORCH)),
         }
         self._expected: set[str] = set()  # the next step must change these paths again
         self._first_hooks: dict[str, list[Any]] | None = None  # those of the first commit
@@ -182,7 +182,7 @@ class LeftOutValues:
         return ((path, Ruling(Fate.LEFT_OUT, text)) for path, text in self.changed().items())
 
 
-class _Watched(AttributeWatch):
+class _LeftOutWatch(AttributeWatch):
     """Values that nobody sets back. So their first objects are released when they have changed.
 
     Args:
