@@ -206,6 +206,8 @@ def derived_attributes(module: nn.Module) -> list[str]:
     """Return the attributes that torch derives from the parameters of a module by itself."""
     names = ["_flat_weights", "_flat_weight_refs"] if isinstance(module, nn.RNNBase) else []
     names += ["_c"] if isinstance(module, torch.jit.ScriptModule) else []  # its twin in C++
+    # FSDP2 keeps its bookkeeping under these names, which end with a random number.
+    names += [name for name in vars(module) if name.startswith("__composable_api_state_key")]
     return names + [
         getattr(hook, "_tensor_name", getattr(hook, "name", ""))
         for hook in module._forward_pre_hooks.values()  # of pruning, weight norm and spectral norm
