@@ -315,12 +315,12 @@ def items_of(value: Any) -> Any:
 
 def ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
     """Return the identities of the objects that can change, and of those that they contain."""
-    values = [value for value in values if type(value) not in ATOMS]
-    ids, parts = set(map(id, values)), []
-    for value in values:
+    by_id = {id(value): value for value in values if type(value) not in ATOMS}
+    ids, parts = set(by_id), []
+    for value in by_id.values():
         if issubclass(type(value), nn.Module):
             ids.update(map(id, module_parts(value)))
-        else:
+        elif depth:
             parts += items_of(value)[:MAX_COMPARED]
     return ids | ids_in(parts, depth - 1) if depth else ids
 
