@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from resilient import imports
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -277,6 +278,7 @@ def run_script(argv: list[str], *fds: int) -> int:
         os.environ.update(startup.as_variable(startup.Handover(fds[0], fds[1])))
         faulthandler.register(STACKS_SIGNAL)
     sys.argv = argv
+    imports.begin_script()
     runpy.run_path(argv[0], run_name="__main__")
     return 0
 

@@ -7,14 +7,17 @@ a test starts also inherits a mark in its environment, which identifies orphaned
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import shutil
 import signal
 import tempfile
 import uuid
+import zlib
 from collections import Counter
 from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +97,39 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.set_threshold(20_000)
         gc.enable()
+
+
+@contextmanager
+def _taking_turns(name: str) -> Iterator[None]:
+    """Let only one process of pytest at a time do the work with this name.
+
+    In a new clone, the first process fills a cache on disk, and the others only read it.
+    """
+    with open(Path(os.environ["TMPDIR"], "turns"), "a") as file:
+        fcntl.lockf(file, fcntl.LOCK_EX, 1, zlib.crc32(name.encode()))
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    with _taking_turns(collector.nodeid):  # this compiles the file and its imports
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems() -> Generator[None, object, object]:
+    with _taking_turns("constants"):  # Hypothesis parses all modules of the project for them
+        return (yield)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def frozen_heap() -> None:
+    """Hide what earlier files have left from the garbage collector.
+
+    Some tests thaw the heap. Each later collection would then search all modules of torch.
+    """
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", name="warm")

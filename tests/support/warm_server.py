@@ -13,6 +13,7 @@ import gc
 import importlib
 import inspect
 import json
+import linecache
 import os
 import resource
 import select
@@ -46,6 +47,12 @@ PRELOADED_MODULES = (
     "torchtitan.train",
     "lightning",
 )
+
+ON_EACH_STACK = (
+    *("resilient_run.commands.run", "resilient_run.zygote.bootstrap", "resilient.process.train"),
+    *("torch._dynamo.eval_frame", "torch.cuda", "torch.mtia", "torch.xpu"),
+)
+"""`torch.manual_seed` formats its call stack, so each rank would read these large files."""
 
 
 class Call(NamedTuple):
@@ -83,6 +90,9 @@ def import_once() -> None:
     check_torch()
     with_group_functions.find()
     inspect.stack()
+    inspect.modulesbyfile["<frozen runpy>"] = "runpy"  # or each call would search all modules again
+    for name in ON_EACH_STACK:
+        linecache.getlines(inspect.getfile(importlib.import_module(name)))
 
     del os.environ["OPENBLAS_NUM_THREADS"]
     assert threading.active_count() == 1

@@ -40,7 +40,7 @@ class Net(nn.Module):
 def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
     """Checkpoints of steps 1 and 2, and the model at step 2."""
     net, average = Net(), nn.Linear(2, 2)
-    compiled = torch.compile(net)  # it only wraps the module: nothing is compiled before a call
+    compiled = torch.compile(net, backend="eager")  # it only wraps the module, which is not called
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.1)
     directory = tmp_path / "checkpoints"
     state = Protected(checkpoint_directory=str(directory))
@@ -147,7 +147,7 @@ def test_an_alias_has_the_tensor_of_its_module(tmp_path, size) -> None:
     directory, out = str(tmp_path / "checkpoints"), tmp_path / "stats.pt"
     net, stats = Net(), State(best=None)
     state, start = Protected(checkpoint_directory=directory), ResumePoint(ResumeKind.INITIAL, 0)
-    objects = {"model": torch.compile(net), "stats": stats}
+    objects = {"model": torch.compile(net, backend="eager"), "stats": stats}
     state.protect(objects, resume_point=start, rank=0, world_size=1)
     stats.best = {**net.state_dict(), "mask": net.mask, "own": torch.randn(size)}
     state.commit(1)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import gc
+import io
+import logging
 import os
 import random
 import resource
@@ -348,7 +350,9 @@ def test_nothing_of_a_generation_is_held_by_the_loader():
 
 @pytest.mark.usefixtures("torch_never_looks")
 @pytest.mark.parametrize("how", ["kill", "exit"])
-def test_a_dead_data_worker_is_replaced_at_the_cursor(tmp_path, how, caplog):
+def test_a_dead_data_worker_is_replaced_at_the_cursor(tmp_path, how, monkeypatch):
+    log = io.StringIO()
+    monkeypatch.setattr(logging.getLogger("resilient"), "handlers", [logging.StreamHandler(log)])
     counter = tmp_path / "deaths"
     counter.touch()
     before = signal.getsignal(signal.SIGCHLD)
@@ -356,7 +360,7 @@ def test_a_dead_data_worker_is_replaced_at_the_cursor(tmp_path, how, caplog):
     assert flat(batches) == list(range(64))
     assert counter.read_bytes() == b"x"
     assert signal.getsignal(signal.SIGCHLD) is before
-    assert ("signal 9" if how == "kill" else "exit code 3") in caplog.text
+    assert ("signal 9" if how == "kill" else "exit code 3") in log.getvalue()
 
 
 def test_idle_data_workers_that_are_killed_are_replaced():

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._dynamo.testing import CompileCounterWithBackend
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
@@ -86,8 +85,7 @@ def make_layouts(rank: int, compiler: Any) -> list[Callable[[Tensor], object]]:
     return [sharded, tensor_parallel, compiled, with_graph_break, pipeline, dist.all_reduce]
 
 
-def run_layouts(rank: int, flag: WaitFlag) -> None:
-    compiler = CompileCounterWithBackend("aot_eager")
+def run_layouts(rank: int, flag: WaitFlag, compiler: Any) -> None:
     layouts = make_layouts(rank, compiler)
     for forward in layouts:
         forward(torch.ones(2, WIDTH))
@@ -106,7 +104,11 @@ def run_layouts(rank: int, flag: WaitFlag) -> None:
 def test_the_waits_of_all_layouts_are_reported_and_nothing_is_compiled_again(
     tmp_path: Path,
 ) -> None:
-    assert run_ranks(tmp_path, 2, run_layouts, WaitFlag()) == [None, None]
+    import torch._inductor.pattern_matcher  # noqa: F401  # or each rank would import it
+    from torch._dynamo.testing import CompileCounterWithBackend
+
+    compiler = CompileCounterWithBackend("aot_eager")
+    assert run_ranks(tmp_path, 2, run_layouts, WaitFlag(), compiler) == [None, None]
 
 
 def test_a_process_group_has_all_methods_that_are_watched_on_a_gpu() -> None:
