@@ -51,7 +51,8 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
     from tests.generated.ranks import RankProcess
 
     # A thread of gloo spins if it has displaced the thread that woke it. This policy lets it wait.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    with suppress(OSError):  # a sandbox may forbid it
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     pending = list(reversed(scripts))
     while pending:
         with ExitStack() as stack:
@@ -194,7 +195,7 @@ def _interrupt(*_: object) -> None:
     raise KeyboardInterrupt
 
 
-def main() -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         "python -m tests.generated", None, __doc__, formatter_class=argparse.RawTextHelpFormatter
     )
@@ -209,7 +210,7 @@ def main() -> int:
     parser.add_argument("--by", nargs="+", default=[], metavar="FIELD", help="count by these")
     parser.add_argument("--show", action="store_true", help="print each script and its output")
     parser.add_argument("--json", type=argparse.FileType("w", 1), help="write the reports there")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     scripts = _scripts_of(options)
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     if options.device == "cpu":

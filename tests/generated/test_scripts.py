@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+import os
+import signal
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -97,6 +99,24 @@ def test_many_scripts(
     assert {"live", "memory"} <= {report.source for report in reports}
     if count == NUM_IN_CASE:
         assert {"arena", "disk"} <= {report.source for report in reports}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_command_counts_and_leaves_nothing(
+    warm: WarmServer, tmp_path: Path, number: int
+) -> None:
+    log, arguments = tmp_path / "log", ["--count=1000", "--cores=2", "--show"]
+    with log.open("w") as output:
+        fds, env = [output.fileno()] * 2, {"TMPDIR": str(tmp_path)}
+        pid = warm.fork("tests.generated.campaign:main", [arguments], fds, ROOT, env)
+    wait_until(lambda: "to repeat it" in log.read_text(), "a report", log.read_text)
+    folders = list(tmp_path.glob("generated-*"))
+    os.killpg(pid, number)
+    wait_until(lambda: warm.status_of(pid) is not None, "its end", log.read_text, wakes=warm)
+    *_, counts, last_line = log.read_text().splitlines()
+    assert " scripts: " in counts and last_line.endswith("scripts have not run")
+    assert warm.status_of(pid) == 1 and folders and not list(tmp_path.glob("generated-*"))
 
 
 def test_each_row_of_the_grammar_is_drawn() -> None:

@@ -8,6 +8,7 @@ import warnings
 import pytest
 import torch
 from torch import nn
+from torch.distributed._composable import contract
 
 from resilient.torch_private import tensors
 from tests.support import commands
@@ -155,3 +156,11 @@ def test_trees() -> None:
     tree = {"a": [1, (2, 3)], "b": torch.Size([4])}
     assert tensors.tree_leaves(tree["a"]) == [1, 2, 3]
     assert tensors.tree_map(lambda leaf: leaf, tree) == tree
+
+
+def test_the_bookkeeping_of_the_composable_apis_is_derived() -> None:
+    """`fully_shard` has the same decorator. A search of its objects would slow each `protect`."""
+    module = nn.Identity()
+    before = set(vars(module))
+    contract()(lambda module: module)(module)
+    assert set(tensors.derived_attributes(module)) == vars(module).keys() - before != set()
