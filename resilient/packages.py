@@ -1,8 +1,11 @@
-"""Decides which code belongs to the script, so that its variables are set back.
+"""Decides which code belongs to the script, so that its variables are watched.
 
 **Each package that the script uses belongs to it, wherever it is installed.** The script uses a
 package if it imports the package, or has one of its objects. The only exceptions are Python, torch
 and `LIBRARIES`, with the packages that only these use.
+
+Only the script's *own* packages are set back. Another package may have made its changes only once,
+behind a flag, so a change there needs a new process. Both ways give the same result.
 """
 
 from __future__ import annotations
@@ -51,12 +54,17 @@ class Packages:
         folders = {*sys.path[:1], *([os.path.dirname(os.path.realpath(main))] if main else [])}
         self._folders = [os.path.abspath(folder) for folder in folders]
         self._used = set(imports.script_packages)
+        self._own = set(self._used)
         self._globals: dict[int, Globals] = {}
         self.modules()  # it finds the packages beside the script
 
     def has(self, code: Any) -> bool:
         """Return whether a module, a class or a function that the script uses belongs to it."""
         return self._may_have(_package_of(code))
+
+    def owns(self, code: Any) -> bool:
+        """Return whether code is in the package of the train function, or beside the script."""
+        return _package_of(code) in self._own
 
     def is_of_platform(self, code: Any) -> bool:
         return _package_of(code) in _PLATFORM
@@ -76,6 +84,7 @@ class Packages:
     ) -> list[tuple[str, Any]]:
         """Return the variables at which a search begins, each after its path."""
         home = self._home_of(inspect.unwrap(function))
+        self._own.update([_package_of(home)] if home else [])
         name = getattr(function, "__name__", "main")
         return [("", home), *self.modules(), *arguments.items(), (name, function)]
 
@@ -91,7 +100,8 @@ class Packages:
     def modules(self) -> list[tuple[str, Any]]:
         """Return the modules that are known to belong to the script, each after its name."""
         packages = {name: name.partition(".")[0] for name in imports.since_script_began()}
-        self._used.update(filter(self._is_beside, set(packages.values()).difference(_OWN)))
+        self._own.update(filter(self._is_beside, set(packages.values()).difference(_OWN)))
+        self._used |= self._own
         return [(name, sys.modules.get(name)) for name in packages if packages[name] in self._used]
 
     def used_by(self, code: Any) -> list[tuple[str, Any]]:

@@ -105,7 +105,8 @@ class FirstValues:
 
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         self._is_used = self.has_set_back = self.is_unsure = False
-        self._switches, self._packages = switches.of_process(), Packages()
+        self._packages = Packages()
+        self._switches = [*switches.of_process(), switches.of_patches(self._packages.has)]
         self._script = HolderTable(self._packages, OF_PYTHON, reads_weights=True)
         self._script.add(self._packages.roots(function, arguments))
         self._handlers = _log_handlers()

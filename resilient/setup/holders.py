@@ -11,6 +11,7 @@ Only what can be set back as a whole is set back. The following is only *watched
 * **An object with an opaque part,** such as a file, a thread or the tables of a tokenizer, and all
   that is in it. Half of such an object would not fit to its other half.
 * **The public values of a library's module or class** that the script has a name for.
+* **The variables of the other packages** that the script uses; see packages.py.
 * **Data:** the objects in a long container, and in a variable with very many parts.
 
 The limits below only choose between setting back and watching. What is watched is read completely
@@ -160,7 +161,8 @@ class Holder:
         """Return the path of a value that may differ from the first one, or ""."""
         try:
             names = [""] if self.is_unread else self.changes(self.first)
-            return next(map(self.path_of, names), "")
+            old = (name for name in names if name in self.first or not self.keeps_new_names)
+            return next(map(self.path_of, old), "")
         except Exception:  # it could be read at first
             return self.path
 
@@ -197,6 +199,7 @@ class _Found:
             "object", or "opaque".
         parts: the ids of the objects in it.
         num_bytes: the size of the arrays that its scan has met.
+        is_of_other_package: it is code that the script uses, but does not own.
     """
 
     path: str
@@ -205,6 +208,7 @@ class _Found:
     holders: list[Holder] = field(default_factory=list)
     parts: list[int] = field(default_factory=list)
     num_bytes: int = 0
+    is_of_other_package: bool = False
 
     def hold(
         self,
@@ -271,7 +275,7 @@ class HolderTable:
         return self.changed_in_set_up or next(filter(None, map(Holder.first_change, self)), "")
 
     def end_set_up(self) -> None:
-        """Compare the objects of libraries that have opaque parts for the last time.
+        """Compare other packages, and their objects with opaque parts, for the last time.
 
         Mere use changes many of them. What the loop changes is unprotected state, like any other.
         """
@@ -424,12 +428,14 @@ class HolderTable:
         read = _globals_of if is_module else variables_of
         parts = read(code)
         if kind is _CACHED_FUNCTION and packages.has(code):  # only an empty cache can be set back
+            place.is_of_other_package = not packages.owns(code)
             clear = None if code.cache_info().misses else lambda cache, *_: cache.cache_clear()
             place.hold(lambda cache: {"cache_info()": cache.cache_info().misses}, clear)
         if not (is_module or issubclass(kind, (type, FunctionType))):
             return _named(place.path, parts | {"": getattr(code, "__wrapped__", None)})
         if code is not self._function and not packages.has(code):
             return self._open_library(place, code, packages)
+        place.is_of_other_package = code is not self._function and not packages.owns(code)
         # Compiled code needs the variables that the compiler has added, which can have any name.
         place.hold(read, _put_variable).keeps_new_names = is_module
         further = packages.used_by(code)
@@ -454,7 +460,10 @@ class HolderTable:
 
     def _find_collectors(self, roots: list[int], found: dict[int, _Found]) -> None:
         scopes = [
-            p for p in found.values() if p.kind == "code" and not isinstance(p.reference(), type)
+            place
+            for place in found.values()
+            if place.kind == "code" and not place.is_of_other_package
+            if not isinstance(place.reference(), type)
         ]
         for key in found.keys() & {*roots, *(key for scope in scopes for key in scope.parts)}:
             for holder in found[key].holders[:1] if base_of(type(found[key].reference())) else ():
@@ -469,17 +478,18 @@ class HolderTable:
         def behind(closed: set[int]) -> set[int]:
             """Return the objects to which each way leads through one of the closed ones."""
             parts = {key: found[key].parts for key in found.keys() - closed}
-            starts = [*roots, *(key for key in of_kind("code") if found[key].holders)]
+            starts = [*roots, *(key for key in of_kind("code") - others if found[key].holders)]
             return found.keys() - _reached(starts, lambda key: parts.get(key, ()))
 
+        others = {key for key in found if found[key].is_of_other_package}
         partly = _reached(of_kind("opaque"), _owners_in(found).__getitem__) & of_kind("object")
-        for key in partly | behind(partly | of_kind("library")):
+        for key in partly | others | behind(partly | others | of_kind("library")):
             for holder in found[key].holders:
                 holder.is_state |= holder.write is not None
                 holder.write = None
         if (packages := self._packages) is not None:
-            foreign = {key for key in partly if not packages.has(type(found[key].reference()))}
-            self._of_libraries |= foreign | behind(foreign)
+            foreign = {key for key in partly if not packages.owns(type(found[key].reference()))}
+            self._of_libraries |= foreign | others | behind(foreign | others)
 
     def _release_large_data(self, found: dict[int, _Found]) -> None:
         """Hold the arrays of each large variable only weakly, and all objects that contain them."""

@@ -56,6 +56,8 @@ class LoopChanges:
             *OF_PYTHON,
             *map(id, generators),
         }
+        # A search finds further packages, which would give the next search other paths.
+        self._roots = self._packages.roots(self._function, self._arguments)
         self._before = self._read(None)
 
     def end(self) -> str:
@@ -83,7 +85,7 @@ class LoopChanges:
     def _read(self, before: _Hashes | None) -> _Hashes:
         """Return for each holder a hash of each of its values, by path."""
         table = HolderTable(self._packages, self._restored, max_cost=MAX_COST)
-        table.add(self._packages.roots(self._function, self._arguments))
+        table.add(self._roots)
         found: _Hashes = {}
         for holders in table.by_id.values():
             for index, holder in enumerate(holders):

@@ -16,6 +16,7 @@ import operator
 import os
 import sys
 from collections.abc import Callable
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -55,6 +56,25 @@ def of_process() -> list[Holder]:
         _switch("gc.get_threshold", gc.get_threshold, lambda values: gc.set_threshold(*values)),
         *_of_torch(),
     ]
+
+
+def of_patches(is_of_script: Callable[[Any], bool]) -> Holder:
+    """Return a holder that watches the functions which the script has put into torch.
+
+    A second call would wrap such a function twice.
+    """
+    layers = (kind for kind in vars(torch.nn).values() if isinstance(kind, type))
+    owners = [torch, torch.Tensor, torch.nn.functional, torch.nn.init, *layers]
+
+    def read() -> Content:
+        return {
+            f"{owner.__name__}.{name}": value
+            for owner in owners
+            for name, value in list(vars(owner).items())
+            if type(value) is FunctionType and is_of_script(value)
+        }
+
+    return Holder("", read, None)
 
 
 def _of_torch() -> list[Holder]:

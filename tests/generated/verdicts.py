@@ -32,11 +32,17 @@ def _is_in_section(script: Script) -> bool:
     return script.place == "section" and _may_interrupt_write(script)
 
 
+def _may_be_behind(script: Script) -> bool:
+    """Return whether the only rank that writes may fail in a step that the other one completes."""
+    return script.writer == script.victim and script.others_go_on and "DDP" in script.layout
+
+
 EXCUSES: dict[str, Callable[[Script], bool]] = {
     "a checkpoint has no format for this type": lambda s: s.kind in ("Fraction", "bytearray"),
     "no protected object has the value": lambda s: s.holder in _OUTSIDE,
     "a state_dict() decides what is restored": lambda s: s.holder == "forgotten attribute",
     "an interrupted section does not run again": _is_in_section,
+    "a failed rank loses what it alone has written in a step that counts": _may_be_behind,
     "a module copies only small attributes": lambda s: (
         s.holder in _IN_MODULE and (s.is_large or (s.kind == "list of lists" and s.size > 2048))
     ),
@@ -74,6 +80,8 @@ def judge(script: Script, seen: Observation, output: str) -> Verdict:
     lines = [line for line in output.splitlines() if line.startswith("resilient: ")]
     # The line about an interrupted section names the code that writes, and not its values.
     names = (NAME, "interrupted the code") if _is_in_section(script) else (NAME,)
+    if _may_be_behind(script):  # no other rank can know what this one has written
+        names = (*names, f"rank {script.writer} did not run the rest of this step")
     if seen.error is not None:
         last_line = seen.error.text.strip().rpartition("\n")[2]
         if not seen.error.type_name.endswith("ConfigError") or seen.is_error_late:

@@ -29,6 +29,7 @@ from resilient.state.moving import shard_checks
 from resilient.state.objects.optimizers import undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import derived_checksums
+from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
 from resilient.state.places.frozen import FrozenParameters
 from resilient.state.small.rank_state import (
@@ -288,7 +289,12 @@ class LiveState:
         large = self.rank_state.large_buffers() | of_rank.tensors
         optimizers = sorted(metadata.optimizers.items())
         groups = [group.hyperparameters for _, saved in optimizers for group in saved.groups]
-        values = encode([metadata.fields, groups, sorted(undivided_values(metadata).items())])
+        names = {*self.registry.schedulers, *self.registry.declared} if self.registry else set()
+        objects = [metadata.objects[name] for name in sorted(names)]
+        large |= {key: copy for key, copy in snapshot.others.items() if object_of(key) in names}
+        values = encode(
+            [metadata.fields, groups, objects, sorted(undivided_values(metadata).items())]
+        )
         value = digest_of(state.watch.digest() + WriteWatch(large).digest() + values)
         record = with_digest(metadata.record, snapshot.step, value)
         snapshot.metadata = structs.replace(metadata, record=record)

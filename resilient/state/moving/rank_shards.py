@@ -25,7 +25,7 @@ from torch import Tensor
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, dtype_name, encode
-from resilient.state.fingerprint import checksum, checksums_of, digest_of
+from resilient.state.fingerprint import checksum, checksums_of, digest_of, with_checksums
 from resilient.state.gather import gather, gather_words
 from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
@@ -227,8 +227,12 @@ def _gather_rare(
 
 
 def _summarize_live(registry: ProtectedObjects) -> dict[str, _TensorSummary]:
-    """Describe the parameters and the optimizer state as they are now."""
+    """Describe the parameters, the optimizers and the schedulers as they are now."""
     extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
+    for name, scheduler in registry.schedulers.items():
+        for key, value in scheduler.state_dict().items():
+            digest = digest_of(encode(with_checksums(value, name)))
+            extra[f"{name}.{key}"] = _TensorSummary(digest, "", ())
     return _summarize(registry.read_tensors()) | extra
 
 

@@ -18,6 +18,7 @@ and a `Mark` shows each change of them. Three cases need a line:
 from __future__ import annotations
 
 import io
+import math
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -154,6 +155,8 @@ class AttributeWatch:
         owners: the objects, by names that are the same in each call of the train function.
     """
 
+    _MAX_WALK = math.inf  # see `Mark`
+
     def __init__(self, owners: Mapping[str, Any]) -> None:
         self.owners = dict(owners)
         self._name, self._classifier = "", Classifier()
@@ -191,7 +194,7 @@ class AttributeWatch:
             if not (_is_flat(value) or is_constant(value)):
                 holders.setdefault(id(value), []).append(key)
         for keys in holders.values():
-            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
+            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]), self._MAX_WALK)
             self._code |= mark.code
             if mark.cost or mark.blind_spots:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))

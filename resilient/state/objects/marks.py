@@ -39,7 +39,7 @@ from resilient.state.objects.walk import (
     variables_of,
     walk,
 )
-from resilient.torch_private.tensors import local_tensor, version_of
+from resilient.torch_private.tensors import local_tensor, module_dicts, version_of
 
 MAX_COMPARED = 4096
 """The size up to which all elements of a container or an array are in a glance."""
@@ -70,9 +70,14 @@ class Mark:
         num_bytes: the part of the cost that is the content of arrays and tensors.
         blind_spots: the reason for each path whose changes this mark cannot show.
         code: the functions and the classes at which the walk has ended, each after a path, by id.
+
+    Args:
+        max_walk: a lower limit for the cost without `num_bytes`, because the walk is slow.
     """
 
-    def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
+    def __init__(
+        self, value: Any, classifier: Classifier, path: str = "", max_walk: float = math.inf
+    ) -> None:
         self.cost = self.num_bytes = 0
         self.blind_spots: dict[str, str] = {}
         self.code: dict[int, tuple[str, Any]] = {}
@@ -88,7 +93,7 @@ class Mark:
                 self.code[id(type(part))] = place, type(part)
             elif ruling == IS_CODE:
                 self.code[id(part)] = place, part
-            if self.cost > MAX_COST:
+            if self.cost > MAX_COST or self.cost - self.num_bytes > max_walk:
                 self.blind_spots = {path: TOO_LARGE}
                 self._views, self._others, self._on_host, self._on_device = [], [], [], []
                 break
@@ -327,9 +332,10 @@ def ids_in(values: Sequence[Any], depth: int = 4) -> set[int]:
 
 def module_parts(module: nn.Module) -> list[Any]:
     """Return the parameters and the submodules of a module, at all levels."""
-    children = [its for its in vars(module)["_modules"].values() if its is not None]
+    params, submodules = module_dicts(module)
+    children = [child for child in submodules.values() if child is not None]
     below = [part for child in children for part in module_parts(child)]
-    return [*vars(module)["_parameters"].values(), *children, *below]
+    return [*params.values(), *children, *below]
 
 
 def has_tensors(value: Any, is_open: Callable[[Any], bool], depth: int = 3) -> bool:

@@ -152,7 +152,9 @@ def _write_item(anchor: Any, key: Any, value: Any) -> None:
     elif isinstance(anchor, numpy.ndarray):
         anchor[...] = value
     elif is_generator(anchor):
-        write_generator(anchor, torch.tensor(value, device="cpu") if type(value) is numpy.ndarray else value)
+        write_generator(
+            anchor, torch.tensor(value, device="cpu") if type(value) is numpy.ndarray else value
+        )
     elif value is not _DELETED:
         object.__setattr__(anchor, key, value)
     elif key in attributes_of(anchor):

@@ -679,23 +679,27 @@ class KeptGradients(Replicated):
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         # The gradients behind a view are buffers of its framework.
         self._optimizers = [its for its in optimizers if not isinstance(its, OptimizerView)]
-        self._has_marked = False
+        self._marked: set[int] = set()  # the optimizers that had gradients at an earlier commit
 
     def _params(self) -> list[Tensor]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         return [param for group in groups for param in group["params"]]
 
     def state_dict(self) -> dict[str, Any]:
-        grads = [param.grad for param in self._params()]
-        first = next((grad for grad in grads if grad is not None), None)
-        if first is None:
-            return {"are_kept": b""}
+        return {"are_kept": b"".join(map(self._flags_of, self._optimizers)).rstrip(b"\0")}
+
+    def _flags_of(self, optimizer: Optimizer) -> bytes:
+        grads = [param.grad for group in optimizer.param_groups for param in group["params"]]
+        marks = [vars(grad) for grad in grads if grad is not None]
         # A script that drops its gradients at the beginning of a step needs no zeros. A mark shows
         # this, because `Module.to` cannot swap a gradient to which a weak reference exists.
-        is_kept = not self._has_marked or "_was_committed" in vars(first)
-        self._has_marked = vars(first)["_was_committed"] = True
-        flags = (grad is not None and not grad.is_sparse for grad in grads)
-        return {"are_kept": bytes(flags) if is_kept else b""}
+        is_kept = id(optimizer) not in self._marked or any("_was_committed" in m for m in marks)
+        for mark in marks:
+            mark["_was_committed"] = True
+            self._marked.add(id(optimizer))
+        if not (marks and is_kept):
+            return bytes(len(grads))
+        return bytes(grad is not None and not grad.is_sparse for grad in grads)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for param, is_kept in zip(self._params(), state["are_kept"], strict=False):

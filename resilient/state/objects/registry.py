@@ -180,6 +180,10 @@ class ProtectedObjects:
         return [entry.optimizer for entry in self.optimizers]
 
     @property
+    def schedulers(self) -> dict[str, LRScheduler]:
+        return {name: value for name, value in self._others if isinstance(value, LRScheduler)}
+
+    @property
     def extra_states(self) -> list[str]:
         """The key in `Metadata.objects` of each module with `get_extra_state()`."""
         modules = self._modules.items()
@@ -378,9 +382,7 @@ class ProtectedObjects:
     def read_schedules(self) -> dict[str, Any]:
         """Return the states of the schedulers and the hyperparameters of the optimizers, by
         reference."""
-        found = {
-            name: its.state_dict() for name, its in self._others if isinstance(its, LRScheduler)
-        }
+        found = {name: scheduler.state_dict() for name, scheduler in self.schedulers.items()}
         return found | {entry.name: entry.hyperparameters() for entry in self.optimizers}
 
     def write_schedules(self, schedules: Mapping[str, Any]) -> None:

@@ -51,7 +51,7 @@ from torch.utils.data import DataLoader
 
 from resilient.state.objects.aliases import storage_of
 from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import local_tensor
+from resilient.torch_private.tensors import local_tensor, module_buffers, module_dicts
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 """The usual constants. A container with only these types needs no loop in Python."""
@@ -271,8 +271,9 @@ def _is_or_wraps(value: Any, ids: set[int]) -> bool:
         return True
     inner: list[Any] = []
     if issubclass(type(value), nn.Module):
-        buffers = nn.Module.buffers(value, recurse=False)  # Megatron has a list with this name
-        inner = [*value.parameters(recurse=False), *buffers, *value.children()]
+        # A subclass may give `parameters` or `buffers` another meaning.
+        tables = *module_dicts(value), module_buffers(value)
+        inner = [part for table in tables for part in table.values() if part is not None]
     elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
         inner = [value.optimizer]
     return bool(inner) and all(_is_or_wraps(part, ids) for part in inner)

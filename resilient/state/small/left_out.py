@@ -123,10 +123,12 @@ class LeftOutValues:
             IN_THREAD: threads,
             IN_CODE: _LeftOutWatch(_open_code([*code, *self._hooks.code()], with_code), with_code),
             IN_WRAPPER: _LeftOutWatch(wrappers, classifier, vars, _names_of_ddp().__contains__),
-            IN_PARAMETER: _LeftOutWatch(params, classifier, vars, lambda key: key.startswith(_OF_TORCH)),
+            IN_PARAMETER: _LeftOutWatch(
+                params, classifier, vars, lambda key: key.startswith(_OF_TORCH)
+            ),
         }
         self._expected: set[str] = set()  # the next step must change these paths again
-        self._first_hooks: dict[str, list[Any]] | None = None  # those of the first commit
+        self._first_hooks: dict[str, list[int]] | None = None  # those of the first commit
         self.unsaved = Unsaved()
 
     def follow_modules(self) -> None:
@@ -143,7 +145,11 @@ class LeftOutValues:
         """Update `unsaved`. Return the reason for each path that the restore has lost."""
         hooks = self._hooks.read()
         self._first_hooks = hooks if self._first_hooks is None else self._first_hooks
-        remade = _differing(self._hooks.first, hooks).union(*(a.remade() for a in self._kept))
+        remade = _differing(self._hooks.first, hooks)
+        code = self._watches[IN_CODE]
+        if gone := {path for path in code.owners if remade and path.rpartition(".")[0] in remade}:
+            code.follow({k: v for k, v in code.owners.items() if k not in gone})  # to free them
+        remade.update(*(kept.remade() for kept in self._kept))
         lost, self._expected = self._expected - remade, set()
         paths = self._loaded(), remade, self._gradients.commit()
         self.unsaved = Unsaved(*(tuple(sorted(some)) for some in paths))
@@ -161,7 +167,7 @@ class LeftOutValues:
                 watch.look()
         there = self._declaring.changed().union(*(kept.changed() for kept in self._kept))
         unseen = {path: UNREADABLE.reason for probe in self._probes for path in probe.native}
-        unseen |= self._watches[OF_OPTIMIZER].blind_spots()
+        unseen |= self._watches[OF_OPTIMIZER].blind_spots() | self._watches[IN_CODE].blind_spots()
         return unseen | dict.fromkeys(set(unsaved.loaded) - there, NOT_LOADED)
 
     def look(self) -> None:
@@ -190,6 +196,8 @@ class _LeftOutWatch(AttributeWatch):
         is_ignored: returns whether to leave out the value with this name.
     """
 
+    _MAX_WALK = 1 << 26  # a closure may reach a whole trainer, with its data
+
     def __init__(
         self,
         owners: Mapping[str, Any],
@@ -203,8 +211,9 @@ class _LeftOutWatch(AttributeWatch):
 
     def follow(self, owners: Mapping[str, Any]) -> None:
         """Compare the values of these owners with the first ones of their namesakes."""
+        self._find_changes()
         self.owners = dict(owners)
-        self._list_attributes()
+        self._release({key for key in self._first if key[0] not in owners})
 
     def _find_all(self) -> dict[tuple[str, str], Any]:
         return {k: v for k, v in super()._find_all().items() if not self._is_ignored(k[1])}
@@ -217,12 +226,15 @@ class _LeftOutWatch(AttributeWatch):
     def changed(self) -> set[str]:
         paths = super().changed() if self.owners else set()
         if old := {key for key in self._changed if not is_constant(self._first.get(key))}:
-            self._first = {key: value for key, value in self._first.items() if key not in old}
-            self._watched = [w for w in self._watched if not self._changed.issuperset(w.holders)]
-            self._mutated = []
-            self._join_marks()
-            self._list_attributes()
+            self._release(old)
         return paths
+
+    def _release(self, keys: set[tuple[str, str]]) -> None:
+        self._first = {key: value for key, value in self._first.items() if key not in keys}
+        self._watched = [w for w in self._watched if not self._first.keys().isdisjoint(w.holders)]
+        self._mutated, self._code = [], {}
+        self._join_marks()
+        self._list_attributes()
 
 
 # ---------------------------------------------------------------- who has such values
@@ -356,25 +368,34 @@ class _Hooks:
         self._tables, self._params = [table for _, table in tables], list(params.values())
         self._handles: list[int] | None = None
 
-    def read(self) -> dict[str, list[Any]]:
-        """Return the hooks by path. Python loops over them only if one was added or removed."""
-        tables = [*self._tables, *chain.from_iterable(map(tensor_hooks, self._params))]
-        if (handles := list(chain.from_iterable(filter(None, tables)))) != self._handles:
+    def read(self) -> dict[str, list[int]]:
+        """Return the numbers of the hooks by path. Python loops only if there are other ones."""
+        if (handles := [*chain.from_iterable(filter(None, self._all_tables()))]) != self._handles:
             self._handles = handles
-            self.last: dict[str, list[Any]] = {}
-            for path, table in zip(self._paths, tables, strict=True):
-                for hook in list(table.values()) if table else ():
-                    if _package_of(hook) not in _LIBRARIES:
-                        self.last.setdefault(f"{path}.<hooks>", []).append(hook)
+            self.last: dict[str, list[int]] = {}
+            for path, hooks in self._of_script():
+                self.last.setdefault(path, []).extend(hooks)
         return self.last
 
     def code(self) -> list[tuple[str, Any]]:
-        """Return the first hooks, each after its path."""
-        items = self.first.items()
-        return [(f"{path}.{i}", hook) for path, hooks in items for i, hook in enumerate(hooks)]
+        """Return the hooks, each after its path."""
+        return [
+            (f"{path}.{self.last[path].index(number)}", hook)
+            for path, hooks in self._of_script()
+            for number, hook in hooks.items()
+        ]
+
+    def _all_tables(self) -> list[dict[int, Any]]:
+        return [*self._tables, *chain.from_iterable(map(tensor_hooks, self._params))]
+
+    def _of_script(self) -> Iterator[tuple[str, dict[int, Any]]]:
+        for path, table in zip(self._paths, self._all_tables(), strict=True):
+            items = list(table.items()) if table else ()
+            if hooks := items and {k: v for k, v in items if _package_of(v) not in _LIBRARIES}:
+                yield f"{path}.<hooks>", hooks
 
 
-def _differing(old: Mapping[str, list[Any]], new: Mapping[str, list[Any]]) -> set[str]:
+def _differing(old: Mapping[str, list[int]], new: Mapping[str, list[int]]) -> set[str]:
     return (
         set() if old is new else {path for path in {*old, *new} if old.get(path) != new.get(path)}
     )

@@ -281,7 +281,8 @@ def test_too_much_data_costs_a_process_unless_it_is_a_file(
 ):
     monkeypatch.setattr(holders, "MAX_COST", 1 << 19)
     (tmp_path / "data").write_bytes(bytes(1 << 20))
-    process = start(f"data = numpy.memmap('{tmp_path}/data', mode='{mode}')", "pass")
+    write = "data[0] = 1" * (mode != "r")
+    process = start(f"data = numpy.memmap('{tmp_path}/data', mode='{mode}')\n{write}", "pass")
     process.call()
     expected = ("data", True) if mode == "c" else ("", False)
     assert (process.first.set_back(), process.first.is_unsure) == expected
@@ -300,10 +301,22 @@ USES = {
 
 @pytest.mark.parametrize("use", USES)
 @pytest.mark.parametrize("folder", [".", "site-packages"])
-def test_the_place_of_a_helper_does_not_matter(start: Start, tmp_path: Path, folder: str, use: str):
+def test_a_helper_is_set_back_or_costs_a_process(
+    start: Start, tmp_path: Path, folder: str, use: str
+):
     (tmp_path / folder / "case_helper.py").write_text(HELPER)
     process = start(*USES[use])
-    assert [(process.call(), process.first.set_back()) for _ in range(2)] == [(1, "")] * 2
+    if folder == "." and use != "no module":
+        assert [(process.call(), process.first.set_back()) for _ in range(2)] == [(1, "")] * 2
+    else:
+        assert process.call() == 1 and process.first.set_back() == "case_helper._count"
+
+
+def test_a_patch_of_torch_costs_a_process(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.nn.functional, "gelu", torch.nn.functional.gelu)
+    process = start("F = torch.nn.functional", "old = F.gelu; F.gelu = lambda x: 2 * old(x)")
+    process.call()
+    assert process.first.set_back() == "torch.nn.functional.gelu"
 
 
 IN_THE_LOOP = {  # the path that is named

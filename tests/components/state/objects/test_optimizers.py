@@ -22,6 +22,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.objects.optimizer_values import KnownNames, packages_of
+from resilient.state.objects.optimizers import KeptGradients
 from resilient.state.protect import Protected
 from resilient.torch_private.tensors import local_tensor, tree_leaves
 from tests.components.ranks import run_ranks
@@ -479,3 +480,18 @@ def test_on_another_number_of_ranks_a_line_names_what_an_optimizer_has_computed(
     (*others, (note,)), _ = run_ranks(tmp_path, 2, continue_alone)
     assert others == [[]] * 3
     assert "2 ranks: optimizer.param_groups.share, optimizer.share, optimizer.state.share. " in note
+
+
+def test_each_optimizer_has_its_own_habit_of_clearing_gradients():
+    def make():
+        params = [nn.Parameter(torch.ones(1)) for _ in range(2)]
+        return params, KeptGradients([torch.optim.SGD([param]) for param in params])
+
+    (dropped, cleared), old = make()
+    cleared.grad = torch.zeros(1)
+    for _ in range(2):
+        dropped.grad = torch.ones(1)
+        state = old.state_dict()
+    (dropped, cleared), new = make()
+    new.load_state_dict(state)
+    assert dropped.grad is None and cleared.grad == 0

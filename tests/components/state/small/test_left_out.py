@@ -116,6 +116,23 @@ def test_a_change_beside_the_protected_objects_is_named(path):
     assert call.named == [path] and path in dict(call.state.fates())
 
 
+class Teacher(nn.Linear):
+    def parameters(self):
+        return [self.weight]
+
+
+def test_a_removed_hook_is_named_and_freed():
+    def set_up(call):
+        call.teacher = weakref.ref(teacher := Teacher(2, 2))
+        call.handle = call.model.register_forward_hook(lambda _, __, output: teacher(output))
+
+    call = Call(set_up)
+    call.state.commit(5)
+    call.handle.remove()
+    call.state.commit(6)
+    assert call.named == ["model.<hooks>"] and call.teacher() is None
+
+
 def named_in_wrappers(rank: int) -> list[str]:
     models = {name: nn.Linear(2, 2) for name in ("first", "second")}
     wrappers = list(map(nn.parallel.DistributedDataParallel, models.values()))
