@@ -194,7 +194,9 @@ class Epochs(Replicated):
         self._changes.keep_settings()
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
-            self._rewind()
+            is_last = self._loop == self._restored_loop and not self.has_returned
+            is_within = self._is_within_batches and self._rank_state.epoch_start is not None
+            self._rewind(is_early=is_last and is_within and self._continues(num_epochs, max_steps))
             if self._loop < self._restored_loop:
                 self._replay.drop_added_groups()
                 return
@@ -398,6 +400,7 @@ class Epochs(Replicated):
             self._is_in_epoch, self.has_returned = False, has_returned
 
         self.close()
+        self._replay.check_unseen_writes()
         self._steps.end_epoch(advance)
         if not has_returned:
             self._steps.check()
@@ -423,9 +426,9 @@ class Epochs(Replicated):
         if self._forward_hook is not None:
             self._forward_hook.remove()
 
-    def _rewind(self) -> None:
+    def _rewind(self, *, is_early: bool = False) -> None:
         """Undo what the function has done to protected objects since they were restored."""
-        self._replay.rewind_modules()
+        self._replay.rewind_modules(is_early=is_early)
         self._replay.rewind_small_state()
 
     def _warn_of_newer_model(self, where: str) -> None:

@@ -59,7 +59,7 @@ class CommittedState:
         This reads the tensor state, and waits for the device. If the old values were written again,
         as after the evaluation of an average, a tensor counts as untouched.
         """
-        return self.watch.written(self.tensors())
+        return self.watch.written(self.tensors(), may_use_cores=True)
 
     def look(self) -> bool:
         """Return whether the step is intact, and give it up otherwise; see `written`."""

@@ -11,7 +11,9 @@ of its copies on the host, consists of sums; see fingerprint.py.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import torch
@@ -19,6 +21,8 @@ from torch import Tensor
 
 from resilient.state.fingerprint import WIDTH, hash_of, is_in_host_memory, sums_of
 from resilient.state.snapshot import ToHost, local_of
+
+_MIN_SHARED_BYTES, _MAX_THREADS = 256 << 20, 4
 
 
 class _WatchedTensor(NamedTuple):
@@ -50,21 +54,31 @@ class WriteWatch:
     Args:
         tensors: by name. Of a DTensor, the part on this rank is watched.
         like: read each tensor in the same way as this watch has done.
+        may_use_cores: hash a large state in several threads, because other ranks wait for it.
     """
 
-    def __init__(self, tensors: Mapping[str, Tensor], like: WriteWatch | None = None) -> None:
+    def __init__(
+        self,
+        tensors: Mapping[str, Tensor],
+        like: WriteWatch | None = None,
+        *,
+        may_use_cores: bool = False,
+    ) -> None:
         self._places: dict[str, _WatchedTensor] = {}
         pieces: dict[torch.device, list[Tensor]] = {}
         ends: dict[torch.device, int] = {}
-        for name in sorted(tensors):
-            local = local_of(tensors[name])
-            way = _way_of(local) if like is None else like._places[name][2:4]
-            checksum = _checksum_of(local, *way)
+        parts = {name: local_of(tensors[name]) for name in sorted(tensors)}
+        ways = {k: _way_of(parts[k]) if like is None else like._places[k][2:4] for k in parts}
+        hashes = _hash_in_threads(parts, ways) if may_use_cores else {}
+        for name, local in parts.items():
+            checksum = hashes.get(name) or _checksum_of(local, *ways[name])
             device = checksum[0].device
             pieces.setdefault(device, []).extend(checksum)
             start = ends.get(device, 0)
             end = ends[device] = start + sum(map(Tensor.numel, checksum))
-            self._places[name] = _WatchedTensor(local.dtype, local.shape, *way, device, start, end)
+            self._places[name] = _WatchedTensor(
+                local.dtype, local.shape, *ways[name], device, start, end
+            )
         self.on_devices = {device: torch.cat(some) for device, some in pieces.items()}
         self._sums = dict(self.on_devices)
         self._to_host = ToHost()
@@ -78,7 +92,7 @@ class WriteWatch:
         place, form = self._places.get(name), (local.dtype, local.shape, *_way_of(local))
         return place[-2:] if place and place[:5] == (*form, local.device) else None
 
-    def written(self, tensors: Mapping[str, Tensor]) -> set[str]:
+    def written(self, tensors: Mapping[str, Tensor], *, may_use_cores: bool = False) -> set[str]:
         """Return the names of those tensors that do not have the bits of their watched namesakes.
 
         They may be copies, with other strides and on another device. This reads each of them, and
@@ -87,7 +101,8 @@ class WriteWatch:
         if not tensors:
             return set()
         alike = {name: tensor for name, tensor in tensors.items() if self._has_form(name, tensor)}
-        watch, others = WriteWatch(alike, self), tensors.keys() - alike.keys()
+        watch = WriteWatch(alike, self, may_use_cores=may_use_cores)
+        others = tensors.keys() - alike.keys()
         if watch._places == self._places and all(
             torch.equal(sums, self.on_devices[device]) for device, sums in watch.on_devices.items()
         ):
@@ -134,6 +149,17 @@ def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:
     """Return `order` and `is_hashed`. In the order of its memory, a dense tensor needs no copy."""
     dims = () if tensor.is_contiguous() else range(tensor.ndim)
     return tuple(sorted(dims, key=tensor.stride, reverse=True)), is_in_host_memory(tensor)
+
+
+def _hash_in_threads(
+    tensors: Mapping[str, Tensor], ways: Mapping[str, tuple[tuple[int, ...], bool]]
+) -> dict[str, tuple[Tensor, ...]]:
+    """Return the checksums of the large tensors in host memory, or nothing if there are few."""
+    names = [k for k, t in tensors.items() if t.is_cpu and ways[k][1] and t.nbytes >= 1 << 20]
+    if sum(tensors[name].nbytes for name in names) < _MIN_SHARED_BYTES:
+        return {}
+    with ThreadPoolExecutor(min(_MAX_THREADS, len(os.sched_getaffinity(0)))) as pool:
+        return dict(pool.map(lambda k: (k, _checksum_of(tensors[k], *ways[k])), names))
 
 
 def _checksum_of(tensor: Tensor, order: tuple[int, ...], is_hashed: bool) -> tuple[Tensor, ...]:

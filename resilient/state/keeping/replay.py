@@ -26,12 +26,13 @@ class Replay:
         self._live = live
         self._changes = changes
         self._saved: Tensors = {}  # see `expect_repetition`
+        self._has_unseen = False  # only the marks have checked the code that has run again
 
     def release(self) -> None:
         """Undo the writes of code that was interrupted, and free what was saved for this."""
         if self._live.committed is not None:
             self.undo_writes(self._live.committed)
-        self._saved = {}
+        self._saved, self._has_unseen = {}, False
 
     def rewind_rng(self) -> None:
         """Set the random number generators back to the committed step, when the first batch is
@@ -80,8 +81,11 @@ class Replay:
         tensors = live.committed.tensors(extent).items()
         self._saved = {key: local_of(tensor).to("cpu", copy=True) for key, tensor in tensors}
 
-    def rewind_modules(self) -> None:
+    def rewind_modules(self, *, is_early: bool = False) -> None:
         """Restore the modules and the state of the optimizers to the committed step.
+
+        Args:
+            is_early: another call or `check_unseen_writes` follows, which reads the whole state.
 
         Raises:
             CheckpointMissing: the code has written to tensors, although it did not the first time.
@@ -93,8 +97,28 @@ class Replay:
         if committed is None or registry is None:
             return
         self.undo_writes(committed)
-        if written := committed.written():
-            live.known_writes.learn(before_batches=committed.extent_of(written))
+        self._has_unseen = is_early and not committed.is_dirty
+        if not self._has_unseen:
+            self._refuse_writes(committed, committed.written())
+        # The optimizers would use the memory of the copy.
+        states = committed.snapshot.states
+        states = host_copies(states, {}) if live.keeps_copy else states
+        registry.restore(replace(committed.snapshot, states=states))
+        committed.mark()
+
+    def check_unseen_writes(self) -> None:
+        """Complete an early `rewind_modules`, because the script has left out its batches.
+
+        The writes that the marks show are newer than that call, and count.
+        """
+        if self._has_unseen and (committed := self._live.committed) is not None:
+            self._has_unseen = False
+            if not committed.is_dirty:
+                self._refuse_writes(committed, committed.written() - committed.take_marks())
+
+    def _refuse_writes(self, committed: CommittedState, written: set[str]) -> None:
+        if written:
+            self._live.known_writes.learn(before_batches=committed.extent_of(written))
             committed.is_dirty = True
             raise CheckpointMissing(
                 "the code between job.protect() and the batches has written to parameters or "
@@ -103,11 +127,6 @@ class Replay:
                 rank=self._context.rank,
                 step=committed.step,
             )
-        # The optimizers would use the memory of the copy.
-        states = committed.snapshot.states
-        states = host_copies(states, {}) if live.keeps_copy else states
-        registry.restore(replace(committed.snapshot, states=states))
-        committed.mark()
 
     def begin_batches(self) -> None:
         """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""

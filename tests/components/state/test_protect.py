@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import ctypes
 import io
 import itertools
 import threading
@@ -415,6 +416,17 @@ def test_no_step_and_no_section_allocates_a_copy_of_the_state():
             run.protected.sections.prepare()
             run.protected.sections.end()
     assert passes.num_allocated == pytest.approx(2, abs=0.02), "the moments of AdamW"
+
+
+@pytest.mark.parametrize("end", ["rewind_modules", "check_unseen_writes"])
+def test_a_write_that_no_mark_shows_is_found_after_an_early_rewind(end):
+    step_large(run := Run(protected := Protected(), large))
+    number = ctypes.c_float.from_address(run.model.weight.data_ptr())
+    protected.replay.watch_writes()
+    number.value = 7
+    protected.replay.rewind_modules(is_early=True)
+    with pytest.raises(CheckpointMissing):
+        getattr(protected.replay, end)()
 
 
 WRITES = {

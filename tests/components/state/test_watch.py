@@ -86,3 +86,11 @@ def test_a_dense_tensor_is_not_copied(is_transposed):
     with Passes(tensor.nbytes) as passes:
         WriteWatch({"x": tensor.T if is_transposed else tensor})
     assert passes.num_allocated + passes.num_written < 0.01
+
+
+def test_several_threads_find_the_same(monkeypatch):
+    monkeypatch.setattr("resilient.state.watch._MIN_SHARED_BYTES", 0)
+    tensors = {name: torch.rand(512, 512).T for name in "abc"} | {"small": torch.ones(1)}
+    watch = WriteWatch(tensors)
+    tensors["b"][5, 7] = 2
+    assert watch.written(tensors, may_use_cores=True) == {"b"}

@@ -273,8 +273,12 @@ def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_
     protected.state_copies()
     assert not notes
     enter(protected, Native, ResumePoint.in_memory(2, (0,)))
-    paths = {note.partition(" is as the set-up")[0] for note in notes}
-    assert paths == {"state_dict.large", "the state behind to_builtins()"}
+    paths = {path for note in notes for path in note.partition(" is as the set")[0].split(", ")}
+    assert paths == {
+        "state_dict.large",
+        f"{Native.__qualname__}.state_dict",
+        "the state behind to_builtins()",
+    }
 
 
 class Prepared(torch.optim.Adagrad):
