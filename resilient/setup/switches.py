@@ -64,7 +64,7 @@ def of_patches(is_of_script: Callable[[Any], bool]) -> Holder:
     A second call would wrap such a function twice.
     """
     layers = (kind for kind in vars(torch.nn).values() if isinstance(kind, type))
-    owners = [torch, torch.Tensor, torch.nn.functional, torch.nn.init, *layers]
+    owners: list[Any] = [torch, torch.Tensor, torch.nn.functional, torch.nn.init, *layers]
 
     def read() -> Content:
         return {

@@ -181,7 +181,7 @@ MUTANTS = {
     ),
     "the code before the batches changes the modules twice": Mutant(
         "resilient/loop/epochs.py",
-        old="self._replay.rewind_modules()",
+        old="self._replay.rewind_modules(is_early=is_early)",
         new="pass",
         killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
     ),
