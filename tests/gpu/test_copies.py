@@ -36,13 +36,11 @@ def kind(device: str) -> Iterator[str]:
         torch.accelerator.empty_cache()
 
 
-def test_a_write_through_data_to_an_attribute_is_copied_or_named(kind):
-    """A step does not wait for a GPU, so only the next comparison finds this write there."""
+def test_a_write_through_data_to_an_attribute_is_in_the_next_commit(kind):
     old, new = (Rank("module", mask=torch.zeros(1000, device=kind)) for _ in range(2))
     old.holder.mask.data[7] = 1
-    old.state.commit(3)
-    new.take_over(old, step=4)
-    assert new.holder.mask.sum() == 1 and old.named == ["mask"] * (kind == "cuda")
+    new.take_over(old, step=3)
+    assert new.holder.mask.sum() == 1 and old.notes == new.notes == []
 
 
 class Stored:
