@@ -88,7 +88,7 @@ def base_of(kind: type) -> Any:
 
 
 class ValueScan:
-    """One pass over a value.
+    """A pass over a value.
 
     Attributes:
         checksum: None if the value cannot be read, or would cost more than `max_cost`.
