@@ -158,8 +158,9 @@ class ScriptRun:
             return self._start_again()
         new = [self._launch(life.process) if life in dead else life for life in ranks]
         self._resume(new, [pages.get(life) for life in ranks])
-        if self._seen.source == "arena":  # only a restore finds out that an arena was written to
-            self._wait(lambda: _have_left(new), "the restore from an arena")
+        # Only a restore finds out that an arena was written to, or that the replicas have differed.
+        if self._seen.source == "arena" or (self._seen.source == "live" and script.writer >= 0):
+            self._wait(lambda: _have_left(new), "the restore")
             failures = [failure for life in new if (failure := life.last(ev.WorkerFailed))]
             if any(failure.error.type_name.endswith("CheckpointMissing") for failure in failures):
                 self._abort(new)

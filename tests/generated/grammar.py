@@ -408,7 +408,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
 import resilient
-from tests.generated.inside import *
+from inside import *
 
 
 class Plain:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import faulthandler
 import functools
 import gc
+import importlib.util
 import json
 import os
 import runpy
@@ -64,6 +65,7 @@ class RankProcess:
                 die_with_parent(parent)
                 faulthandler.enable(2)
                 faulthandler.register(STACKS_SIGNAL, 2)
+                _install_helpers()
                 _serve(
                     theirs, Lives(theirs) if rank is None else PlainRank(rank, device, directory)
                 )
@@ -79,6 +81,13 @@ class RankProcess:
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
         self.channel.close()
+
+
+def _install_helpers() -> None:
+    """Make inside.py a package of its own. Otherwise each job would watch all of `tests`."""
+    spec: Any = importlib.util.spec_from_file_location("inside", inside.__file__)
+    sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(sys.modules[spec.name])
 
 
 def _serve(channel: socket.socket, runner: Lives | PlainRank) -> NoReturn:
