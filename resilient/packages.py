@@ -11,13 +11,15 @@ behind a flag, so a change there needs a new process. Both ways give the same re
 from __future__ import annotations
 
 import dis
+import functools
 import inspect
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
+from itertools import pairwise
 from types import CodeType, FrameType, FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from resilient import imports
 
@@ -36,7 +38,7 @@ as they are. A missing name costs time, a line or a new process."""
 _OWN = ("resilient", "resilient_run")
 _PLATFORM = frozenset({*_OWN, "torch", *sys.stdlib_module_names})  # see setup/switches.py
 _IMPORTERS = (*_OWN, "importlib", "hydra")  # they import what their caller names
-_IMPORT_NAME = dis.opmap["IMPORT_NAME"]
+_IMPORT_NAME, _STORE_ATTR = dis.opmap["IMPORT_NAME"], dis.opmap["STORE_ATTR"]
 
 
 class Globals:
@@ -56,11 +58,16 @@ class Packages:
         self._used = set(imports.script_packages)
         self._own = set(self._used)
         self._globals: dict[int, Globals] = {}
+        self._functions: dict[int, tuple[CodeType, dict[str, Any]]] = {}  # with their globals
         self.modules()  # it finds the packages beside the script
 
     def has(self, code: Any) -> bool:
         """Return whether a module, a class or a function that the script uses belongs to it."""
         return self._may_have(_package_of(code))
+
+    def uses(self, code: Any) -> bool:
+        """Return whether some code is in a package that a search has found in the script."""
+        return _package_of(code) in self._used
 
     def owns(self, code: Any) -> bool:
         """Return whether code is in the package of the train function, or beside the script."""
@@ -107,11 +114,39 @@ class Packages:
     def used_by(self, code: Any) -> list[tuple[str, Any]]:
         """Return the module of some code of the script, and the modules that this code imports."""
         names = [_module_of(code), _package_of(code)]
-        names += _imports_in(code.__code__) if type(code) is FunctionType else ()
+        if type(code) is FunctionType:
+            names += _names_in(code.__code__).imported
+            self._functions[id(code.__code__)] = code.__code__, code.__globals__
         names = [name for name in names if self._may_have(name.partition(".")[0])]
         self._used.update(name.partition(".")[0] for name in names)
         home = _module_of(code), self._home_of(code)
         return [home, *((name, sys.modules.get(name)) for name in names)]
+
+    def library_places(self) -> dict[int, tuple[Any, set[str]]]:
+        """Return the modules and the classes of libraries that the script's functions name.
+
+        The keys are their ids. Each comes with the attributes that these functions assign.
+        """
+        places: dict[int, tuple[Any, set[str]]] = {}
+        for code, variables in self._functions.values():
+            names, seen = _names_in(code), set[tuple[str, int]]()
+            modules = (*names.imported, *(name.partition(".")[0] for name in names.imported))
+            todo = [(name, variables.get(name)) for name in names.all]
+            todo += [(name.rpartition(".")[2], sys.modules.get(name)) for name in modules]
+            for name, owner in todo:
+                if (name, id(owner)) not in seen and self._is_of_library(owner):
+                    seen.add((name, id(owner)))
+                    inside = namespace_of(owner)
+                    todo += [(key, inside[key]) for key in names.all if key in inside]
+                    keys = filter(inside.__contains__, names.assigned)
+                    _, assigned = places.setdefault(id(owner), (owner, set()))
+                    assigned.update(key for key in keys if (name, key) in _dotted_names_in(code))
+        return places
+
+    def _is_of_library(self, value: Any) -> bool:
+        # setup/switches.py sets back what matters in `sys`.
+        is_owner = issubclass(type(value), (ModuleType, type)) and value is not sys
+        return is_owner and not self.has(value) and _package_of(value) not in _OWN
 
     def note_import(self, name: str, frame: FrameType) -> bool:
         """Return whether the import that has led to this frame may load a part of the script."""
@@ -125,9 +160,15 @@ class Packages:
         return package in self._used or any(map(os.path.exists, paths))
 
 
+def namespace_of(owner: Any) -> Mapping[str, Any]:
+    """Return the variables of a class or a module. A lazy module would load itself for `vars`."""
+    is_class = issubclass(type(owner), type)
+    return vars(owner) if is_class else object.__getattribute__(owner, "__dict__")
+
+
 def _module_of(code: Any) -> str:
-    if issubclass(type(code), (ModuleType, Globals)):  # a lazy module would load itself for `vars`
-        return str(object.__getattribute__(code, "__dict__").get("__name__"))
+    if issubclass(type(code), (ModuleType, Globals)):
+        return str(namespace_of(code).get("__name__"))
     return str(code.__globals__.get("__name__") if type(code) is FunctionType else code.__module__)
 
 
@@ -135,8 +176,37 @@ def _package_of(code: Any) -> str:
     return _module_of(code).partition(".")[0]
 
 
-def _imports_in(code: CodeType) -> Iterator[str]:
-    if _IMPORT_NAME in code.co_code[::2]:
-        yield from (op.argval for op in dis.get_instructions(code) if op.opcode == _IMPORT_NAME)
-    for inner in code.co_consts:
-        yield from _imports_in(inner) if type(inner) is CodeType else ()
+class _CodeNames(NamedTuple):
+    """The names in a function, and in the functions that it defines."""
+
+    all: frozenset[str]
+    imported: tuple[str, ...]
+    assigned: frozenset[str]
+
+
+@functools.cache
+def _names_in(code: CodeType) -> _CodeNames:
+    """Read the names of a function. `dis.get_instructions` is too slow for whole packages."""
+    found: dict[int, list[str]] = {_IMPORT_NAME: [], _STORE_ATTR: []}
+    operations, index = code.co_code[::2], 0
+    if any(operation in operations for operation in found):
+        for operation, byte in zip(operations, code.co_code[1::2], strict=True):
+            if operation in found:
+                found[operation].append(code.co_names[index | byte])
+            index = (index | byte) << 8 if operation == dis.EXTENDED_ARG else 0
+    inner = [_names_in(part) for part in code.co_consts if type(part) is CodeType]
+    return _CodeNames(
+        frozenset(code.co_names).union(*(names.all for names in inner)),
+        (*found[_IMPORT_NAME], *(name for names in inner for name in names.imported)),
+        frozenset(found[_STORE_ATTR]).union(*(names.assigned for names in inner)),
+    )
+
+
+@functools.cache
+def _dotted_names_in(code: CodeType) -> frozenset[tuple[str, str]]:
+    """Return the two names of each expression such as `owner.attribute`."""
+    named = (op for op in dis.get_instructions(code) if op.opname.startswith(("LOAD", "STORE")))
+    pairs = ((a.argval, b.argval) for a, b in pairwise(named) if b.opname.endswith("_ATTR"))
+    # Since Python 3.13, one instruction can load two variables.
+    own = frozenset((a[-1] if type(a) is tuple and a else a, b) for a, b in pairs)
+    return own.union(*(_dotted_names_in(c) for c in code.co_consts if type(c) is CodeType))

@@ -1,11 +1,13 @@
 """Names the variables that a training loop carries from step to step without protection.
 
-Such variables begin again after a fault. The check only reads. It may miss a variable, for example
-one that only a method changes. setup/loop_changes.py names the global ones at a recovery.
+Such variables begin again after a fault. The check only reads. It may miss a change that the source
+does not show. setup/loop_changes.py names those of global variables at a recovery.
 
 It looks at each loop of the script that is running. A variable is carried if the loop may read it
 before it sets it, which compilers call *live*, and if the loop changes it. The source shows
-assignments and usual calls such as `append`. The marks of two steps show other changes in place.
+assignments and usual calls such as `append`, also in the functions and methods that the loop calls.
+So the line comes before the change, and also if only one rank will make it. The marks of two steps
+show other changes in place.
 
 A line must be worth reading. So a variable is not named if it only goes into a log, or if its first
 value comes from a clock or from the position of the job.
@@ -15,13 +17,14 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
 import linecache
 import re
 import traceback
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from types import FrameType, FunctionType, GeneratorType, SimpleNamespace
+from types import FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
 from typing import Any
 
 from numpy import ndarray
@@ -31,12 +34,13 @@ from resilient.checks.loop_source import (
     LiveVariables,
     Loop,
     Names,
-    counted_in,
     loops_around,
     may_be_lost,
     only_logged,
+    outer_variables,
     restarting,
     stored,
+    updated_in,
     written_parts,
 )
 from resilient.imports import is_script_module
@@ -66,7 +70,8 @@ class CarriedVariables:
         self._steps: set[int] = set()  # at which `look` was called
         self._has_loop = False  # a frame above the one that `look` is at has a loop
         self._carried: dict[str, tuple[str, str]] = {}  # the place of its loop, and the remedy
-        self._names: dict[int, str] = {}  # of the objects that a loop changes in place, by id
+        self._names: dict[int, str] = {}  # of the objects that a loop may change in place, by id
+        self._followed: set[tuple[Any, ...]] = set()  # the helpers, with their arguments
         self._with_tensors: set[str] = set()  # those that have more than a few numbers
         self._counters: set[str] = set()  # messages about counts of the batches
 
@@ -106,11 +111,11 @@ class CarriedVariables:
             place, assigned = f"{path}:{loop.lineno}", stored(loop)
             names = sorted(live.in_loops.get(loop, frozenset()) - logged & values.keys())
             for name in [name for name in names if id(values[name]) not in self._ids]:
-                self._look_into(values[name], place, set())
                 if name not in assigned:
                     self._note_if_changed(name, values[name], loop, place, made_late)
                 elif may_be_lost(function, name, loop, tree):
                     self._carried.setdefault(name, (place, _FOR_VALUES))
+            self._follow_calls(loop, values, set(names) - made_late, place)
         self._has_loop = True
         # If the innermost loop is asking for its next item, it is the loop over the batches.
         is_asking = isinstance(loop, ast.For) and line <= (loop.iter.end_lineno or 0)
@@ -118,23 +123,53 @@ class CarriedVariables:
         if is_asking and (advice := restarting(loop, used)):
             self._counters.add(f"{place}: {advice}")
 
-    def _look_into(self, helper: Any, place: str, seen: set[int]) -> None:
-        """Note the variables that a function of the script counts up, or one that it calls."""
-        if type(helper) is not FunctionType or id(helper) in seen:
-            return
-        seen.add(id(helper))
-        if not is_script_module(helper.__globals__.get("__name__", "")):
-            return
-        code, values = helper.__code__, helper.__globals__ | variables_of(helper)
+    def _follow_calls(
+        self, node: ast.AST, values: dict[str, Any], lasting: set[str], place: str
+    ) -> None:
+        """Note what the helpers of the script update that some code uses, at any depth.
+
+        Args:
+            values: the variables that the code sees.
+            lasting: those of them whose objects the set-up has made.
+        """
+        for helper, arguments in _helpers_in(node, values):
+            given = {key: name for key, name in arguments.items() if name in lasting}
+            use = helper.__code__, *((key, id(values[name])) for key, name in given.items())
+            if use in self._followed or (function := self._source_of(helper)) is None:
+                continue
+            self._followed.add(use)
+            outside = helper.__globals__ | variables_of(helper)
+            inner = {name: outside[name] for name in outer_variables(function) & outside.keys()}
+            for key in given.keys() - stored(*function.body):
+                inner[key] = values[given[key]]
+                self._name_of(given[key], inner[key])
+            for text in updated_in(function):
+                name, *keys = re.findall(r"\w+", text) or [""]
+                if name in inner and self._is_unprotected(inner[name], keys, name not in given):
+                    is_object = self._is_open(inner[name])
+                    shown = self._name_of(name, inner[name]) if is_object else name
+                    remedy = _FOR_OBJECTS if is_object else _FOR_VALUES
+                    self._carried.setdefault(shown, (place, remedy))
+            self._follow_calls(function, inner, set(inner), place)
+
+    def _is_unprotected(self, value: Any, keys: list[str], is_outer: bool) -> bool:
+        """Return whether a restore misses a change in place of a variable, or of a part of it."""
+        if not keys:
+            return id(value) not in self._ids and (is_outer or self._is_open(value))
+        parts = value if type(value) is dict else attributes_of(value)
+        is_class = issubclass(type(value), type) and is_script_module(value.__module__)
+        return (is_class or self._is_open(value)) and id(parts.get(keys[0])) not in self._ids
+
+    def _source_of(self, helper: FunctionType) -> ast.FunctionDef | None:
+        code = helper.__code__
+        if code.co_name == "<lambda>":  # it assigns nothing, but may call each of its variables
+            source = f"def _(): [{', '.join((*code.co_freevars, *code.co_names))}]"
+            return loops_around(ast.parse(source), 1)[0]
         with suppress(SyntaxError, ValueError):  # the file has changed
             tree = self._parse("".join(linecache.getlines(code.co_filename)))
             function = loops_around(tree, max(line or 0 for *_, line in code.co_lines()))[0]
-            if function is not None and function.name == code.co_name:
-                for name in sorted(counted_in(function) & values.keys()):
-                    if id(values[name]) not in self._ids:
-                        self._carried.setdefault(name, (place, _FOR_VALUES))
-        for name in (*code.co_freevars, *code.co_names):
-            self._look_into(values.get(name), place, seen)
+            return function if function is not None and function.name == code.co_name else None
+        return None
 
     def _is_written(self, name: str, value: Any, loop: Loop) -> bool:
         """Return whether the source changes an object, and not only a protected part of it."""
@@ -149,13 +184,16 @@ class CarriedVariables:
     ) -> None:
         """Note a live variable if the loop changes its object in place."""
         if self._is_changed(name, value, loop):
-            # The outermost frame comes first, and has the name that the user knows.
-            own_name = type(value).__name__.lower() if name == "self" else name
-            shown = self._names.setdefault(id(value), own_name)
+            shown = self._name_of(name, value)
             remedy = _FOR_LATE_OBJECTS if name in made_late else _FOR_OBJECTS
             self._carried.setdefault(shown, (place, remedy))
             if name != "self" and has_tensors(value, self._is_open):
                 self._with_tensors.add(shown)
+
+    def _name_of(self, name: str, value: Any) -> str:
+        """Return the first name of an object. That of the outermost frame is known to the user."""
+        own_name = type(value).__name__.lower() if name == "self" else name
+        return self._names.setdefault(id(value), own_name)
 
     def _is_changed(self, name: str, value: Any, loop: Loop) -> bool:
         """Return whether the loop changes an unprotected object in place."""
@@ -189,3 +227,31 @@ class CarriedVariables:
             )
             lines.append(f"{line}. {LOST_TENSORS}{name}" if name in self._with_tensors else line)
         return [*lines, *sorted(self._counters)]
+
+
+def _helpers_in(
+    code: ast.AST, values: dict[str, Any]
+) -> Iterator[tuple[FunctionType, dict[str, str]]]:
+    """Yield each function or method of the script that some code names. It comes with the
+    variables that the code passes to it, by parameter."""
+    for node in ast.walk(code):
+        call = node if isinstance(node, ast.Call) else None
+        target, method = (call.func, "__call__") if call else (node, "")
+        if isinstance(target, ast.Attribute):
+            target, method = target.value, target.attr
+        if not isinstance(target, ast.Name) or (helper := values.get(target.id)) is None:
+            continue
+        passed = list(call.args) if call else []
+        if issubclass(type(helper), ModuleType):
+            helper = attributes_of(helper).get(method)
+        elif type(helper) is not FunctionType:
+            helper, passed = inspect.getattr_static(type(helper), method, None), [target, *passed]
+        if type(helper) is FunctionType:
+            helper = inspect.unwrap(helper)  # as from `torch.no_grad()`
+        if type(helper) is FunctionType and is_script_module(
+            helper.__globals__.get("__name__", "")
+        ):
+            parameters = helper.__code__.co_varnames[: helper.__code__.co_argcount]
+            pairs = [*zip(parameters, passed, strict=False)]
+            pairs += [(k.arg, k.value) for k in (call.keywords if call else ()) if k.arg]
+            yield helper, {key: value.id for key, value in pairs if isinstance(value, ast.Name)}

@@ -16,6 +16,7 @@ _LOGS = re.compile(r"(^|[._])(print|log|logger|logging|add_scalar|set_postfix|se
 _MAY_BEGIN_AGAIN = re.compile(
     r"\b(time|perf_counter|monotonic|now)(_ns)?\(|\.step\b(?!\()|num_done"
 )
+_ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 
@@ -237,21 +238,46 @@ def written_parts(name: str, loop: ast.AST) -> Iterator[Any]:
             yield keys[-1] if keys[1:] else None
 
 
-def counted_in(function: ast.FunctionDef) -> Names:
-    """Return the variables of outer scopes that a function computes from their last values."""
-    nodes = list(ast.walk(function))
-    outer = {name for n in nodes if isinstance(n, (ast.Global, ast.Nonlocal)) for name in n.names}
-    updates = (
-        stored(node) & _read(node)
-        for node in nodes
-        if isinstance(node, (ast.Assign, ast.AugAssign))
-        if not _MAY_BEGIN_AGAIN.search(ast.unparse(node))
-    )
-    return (
-        frozenset[str]().union(*updates)
-        & outer
-        & LiveVariables().before(function.body, frozenset())
-    )
+def updated_in(node: ast.AST, tested: frozenset[str] = frozenset()) -> Iterator[str]:
+    """Yield the source of each place whose next value depends on its last one.
+
+    Examples are `self.count += 1`, `losses.append(x)` and `if x < best: best = x`. The filling of
+    a cache and the reading of a clock are no such changes.
+
+    Args:
+        tested: the expressions whose size the conditions around this node compare.
+    """
+    if isinstance(node, ast.If):
+        tests = (test for test in ast.walk(node.test) if isinstance(test, ast.Compare))
+        tested = tested.union(*(_places_in(t) for t in tests if isinstance(t.ops[0], _ORDERS)))
+    if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("append", "extend"):
+        yield ast.unparse(node.func).rpartition(".")[0]
+    if isinstance(node, (ast.Assign, ast.AugAssign)):
+        if _MAY_BEGIN_AGAIN.search(ast.unparse(node.value)):
+            return
+        if isinstance(node, ast.AugAssign):
+            yield ast.unparse(node.target)
+        else:
+            yield from _assigned_in(node) & (tested | _places_in(node.value))
+    for child in ast.iter_child_nodes(node):
+        yield from () if isinstance(child, _FUNCTIONS) else updated_in(child, tested)
+
+
+def _assigned_in(node: ast.Assign) -> set[str]:
+    """Return the source of each target of an assignment."""
+    return {ast.unparse(part) for whole in node.targets for part in getattr(whole, "elts", [whole])}
+
+
+def _places_in(node: ast.AST) -> set[str]:
+    kinds = (ast.Name, ast.Attribute, ast.Subscript)
+    return {ast.unparse(part) for part in ast.walk(node) if isinstance(part, kinds)}
+
+
+def outer_variables(function: ast.FunctionDef) -> Names:
+    """Return the variables of outer scopes that a function may read before it sets them."""
+    scopes = (node for node in ast.walk(function) if isinstance(node, (ast.Global, ast.Nonlocal)))
+    own = stored(function.args, *function.body) - {name for node in scopes for name in node.names}
+    return LiveVariables().before(function.body, frozenset()) - own
 
 
 def restarting(loop: Any, live: Names) -> str:

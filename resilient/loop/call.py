@@ -330,7 +330,8 @@ class TrainCall:
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
         if self.loop_changes is not None:
-            self.loop_changes.begin(objects)
+            watched = self.first_values.watched_ids() if self.first_values else ()
+            self.loop_changes.begin(objects, watched)
         self._checks = ScriptChecks(objects, self.generation_context, steps)
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)

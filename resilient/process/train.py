@@ -623,7 +623,7 @@ class _Worker:
         sys.exit(order.exit_code)
 
     def _name_loop_changes(self) -> None:
-        if self._loop_changes is not None and (line := self._loop_changes.end()):
+        for line in self._loop_changes.end() if self._loop_changes else ():
             say(line)
 
     # ------------------------------------------------------------ one generation

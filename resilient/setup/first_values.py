@@ -106,7 +106,7 @@ class FirstValues:
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         self._is_used = self.has_set_back = self.is_unsure = False
         self._packages = Packages()
-        self._switches = [*switches.of_process(), switches.of_patches(self._packages.has)]
+        self._switches = [*switches.of_process(), switches.of_libraries(self._packages)]
         self._script = HolderTable(self._packages, OF_PYTHON, reads_weights=True)
         self._script.add(self._packages.roots(function, arguments))
         self._handlers = _log_handlers()
@@ -153,6 +153,11 @@ class FirstValues:
                 holder.is_collector = False
         self._script.end_set_up()
         self._stuck = self._stuck or self._script.changed_in_set_up
+
+    def watched_ids(self) -> set[int]:
+        """Return the ids of the objects whose changes would cost this rank its process."""
+        pairs = self._script.by_id.items()
+        return {key for key, holders in pairs if any(holder.write is None for holder in holders)}
 
     def _restore_handlers(self) -> None:
         """Put back the log handlers that this call has not created again, because the code that

@@ -52,6 +52,7 @@ from resilient.state.objects.walk import (
     Ruling,
     elements_of,
     is_constant,
+    is_or_wraps,
     is_value,
     parts_in,
     variables_of,
@@ -415,7 +416,7 @@ class HolderTable:
         further = [
             (f"{place.path}.{name}", part) for name, part in nn.Module.named_children(module)
         ]
-        if not self._reads_weights:
+        if not self._reads_weights or is_or_wraps(module, self._known):
             return further
         place.hold(_modes_of, _put_modes).is_state = True
         met = self._scan(place, lambda now: [type(now), vars(now) | {"training": None}])
@@ -426,18 +427,18 @@ class HolderTable:
         assert packages is not None
         is_module = issubclass(kind, (ModuleType, Globals))
         read = _globals_of if is_module else variables_of
-        parts = read(code)
         if kind is _CACHED_FUNCTION and packages.has(code):  # only an empty cache can be set back
             place.is_of_other_package = not packages.owns(code)
             clear = None if code.cache_info().misses else lambda cache, *_: cache.cache_clear()
             place.hold(lambda cache: {"cache_info()": cache.cache_info().misses}, clear)
         if not (is_module or issubclass(kind, (type, FunctionType))):
-            return _named(place.path, parts | {"": getattr(code, "__wrapped__", None)})
+            return _named(place.path, read(code) | {"": getattr(code, "__wrapped__", None)})
         if code is not self._function and not packages.has(code):
             return self._open_library(place, code, packages)
         place.is_of_other_package = code is not self._function and not packages.owns(code)
         # Compiled code needs the variables that the compiler has added, which can have any name.
-        place.hold(read, _put_variable).keeps_new_names = is_module
+        parts = read(code)
+        place.hold(read, _put_variable, dict(parts)).keeps_new_names = is_module
         further = packages.used_by(code)
         if issubclass(kind, type):  # `__init__` may have a list as a default
             parts |= {name: part for name, part in vars(code).items() if type(part) is FunctionType}
@@ -450,7 +451,8 @@ class HolderTable:
         public = {
             name: part
             for name, part in variables_of(code).items()
-            if not name.startswith("_") and part is not None and is_value(part, _MAX_LIBRARY_BYTES)
+            if not (name.startswith("_") or part is None or callable(part))
+            if is_value(part, _MAX_LIBRARY_BYTES)
         }
         place.kind = "library"
         place.hold(lambda now: {name: vars(now).get(name) for name in public})

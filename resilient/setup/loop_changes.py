@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import numpy
@@ -23,7 +23,7 @@ from resilient.setup.holders import MAX_OPENED_ITEMS, GeneratorState, HolderTabl
 from resilient.state.objects.walk import ATOMS, is_constant
 
 MAX_COST = 1 << 24
-"""The limit for each scan. first_values.py compares the larger data of the preamble."""
+"""The limit for each scan. Larger data gets a line, unless first_values.py compares it."""
 
 _OF_EACH_MODULE = frozenset(vars(nn.Module()))
 _NO_STATE = re.compile(r"\.(cache_info\(\)|_flags_cache|_item_cache)|(init|destroy)_process_group$")
@@ -42,10 +42,15 @@ class LoopChanges:
         self._function, self._arguments, self._packages = function, arguments, Packages()
         self._restored: set[int] = set()
         self._before: _Hashes = {}
+        self._unread: set[str] = set()
         self._named: set[str] = set()
 
-    def begin(self, protected: Mapping[str, Any]) -> None:
-        """Read the values with which the loop begins."""
+    def begin(self, protected: Mapping[str, Any], watched: Collection[int] = ()) -> None:
+        """Read the values with which the loop begins.
+
+        Args:
+            watched: the ids of the objects whose changes `FirstValues` will name.
+        """
         methods = random.seed, numpy.random.rand
         generators = torch.default_generator, *(getattr(f, "__self__", None) for f in methods)
         tops = [value for value in protected.values() if isinstance(value, nn.Module)]
@@ -58,50 +63,60 @@ class LoopChanges:
         }
         # A search finds further packages, which would give the next search other paths.
         self._roots = self._packages.roots(self._function, self._arguments)
-        self._before = self._read(None)
+        table = self._search()
+        self._before = _hashes_in(table, None)
+        others = (holder for key in table.by_id.keys() - watched for holder in table.by_id[key])
+        self._unread = {holder.path for holder in others if holder.is_unread}
 
-    def end(self) -> str:
-        """Return a line about the changes since `begin` that have had no line yet, or ""."""
+    def end(self) -> list[str]:
+        """Return the lines about the changes since `begin` that have had no line yet."""
         before, self._before = self._before, {}
         changed = {
             path
-            for key, now in (self._read(before) if before else {}).items()
+            for key, now in (_hashes_in(self._search(), before) if before else {}).items()
             for path, _ in before.get(key, now).items() ^ now.items()
         }
-        paths = sorted(changed - self._named)
-        self._named |= changed
-        # One path stands for the many changed parts of an object.
-        by_variable: dict[tuple[str, ...], str] = {}
-        for path in paths:
-            by_variable.setdefault(tuple(n for n in path.split(".")[:2] if not n.isdigit()), path)
-        if not paths:
-            return ""
-        return (
-            f"the loop has changed {', '.join(by_variable.values())} without protection, so the "
-            "training may continue without this change. If the training depends on it, keep it in "
-            "a resilient.State, and pass that to job.protect()"
-        )
+        lines = []
+        if paths := self._take_new(changed):
+            lines.append(
+                f"the loop has changed {paths} without protection, so the training may continue "
+                "without this change. If the training depends on it, keep it in a "
+                "resilient.State, and pass that to job.protect()"
+            )
+        if paths := self._take_new(self._unread):
+            lines.append(
+                f"the training continues with {paths} as the set-up makes it, because it is too "
+                "large to be compared. If the loop changes it, pass it to job.protect()"
+            )
+        return lines
 
-    def _read(self, before: _Hashes | None) -> _Hashes:
-        """Return for each holder a hash of each of its values, by path."""
-        table = HolderTable(self._packages, self._restored, max_cost=MAX_COST)
-        table.add(self._roots)
-        found: _Hashes = {}
-        for holders in table.by_id.values():
-            for index, holder in enumerate(holders):
-                values = {
-                    holder.path_of(name): _hash_of(value)
-                    for name, value in holder.first.items()
-                    if not _NO_STATE.search(holder.path_of(name))
-                }
-                if before is not None and holder.keeps_new_names:
-                    # The compiler and imports add variables, but no constants.
-                    old = before.get((holder.path, index), {})
-                    new = {holder.path_of(n) for n, v in holder.first.items() if type(v) in ATOMS}
-                    values = {path: values[path] for path in values.keys() & {*old, *new}}
-                if not holder.is_unread:
-                    found.setdefault((holder.path, index), values)
-        return found
+    def _take_new(self, paths: set[str]) -> str:
+        """Return those paths that have had no line. One stands for the many parts of an object."""
+        by_variable: dict[tuple[str, ...], str] = {}
+        for path in sorted(paths - self._named):
+            by_variable.setdefault(tuple(n for n in path.split(".")[:2] if not n.isdigit()), path)
+        self._named |= paths
+        return ", ".join(by_variable.values())
+
+    def _search(self) -> HolderTable:
+        table = HolderTable(self._packages, self._restored, reads_weights=True, max_cost=MAX_COST)
+        return table.add(self._roots)
+
+
+def _hashes_in(table: HolderTable, before: _Hashes | None) -> _Hashes:
+    """Return for each holder a hash of each of its values, by path."""
+    found: _Hashes = {}
+    for holders in table.by_id.values():
+        for index, holder in enumerate(holders):
+            values = {holder.path_of(name): value for name, value in holder.first.items()}
+            if before is not None and holder.keeps_new_names:
+                # The compiler and imports add variables, but no constants.
+                old = before.get((holder.path, index), {})
+                values = {k: v for k, v in values.items() if k in old or type(v) in ATOMS}
+            if not holder.is_unread:
+                hashes = {k: _hash_of(v) for k, v in values.items() if not _NO_STATE.search(k)}
+                found.setdefault((holder.path, index), hashes)
+    return found
 
 
 def _hash_of(value: Any, *, is_part: bool = False) -> int:

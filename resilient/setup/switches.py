@@ -22,6 +22,7 @@ from typing import Any
 import torch
 import torch.utils.deterministic
 
+from resilient.packages import Packages, namespace_of
 from resilient.setup.holders import MISSING, Content, Holder
 
 _ATTRIBUTES = (
@@ -58,20 +59,22 @@ def of_process() -> list[Holder]:
     ]
 
 
-def of_patches(is_of_script: Callable[[Any], bool]) -> Holder:
-    """Return a holder that watches the functions which the script has put into torch.
+def of_libraries(packages: Packages) -> Holder:
+    """Return a holder that watches what the script puts into Python, torch and the libraries.
 
-    A second call would wrap such a function twice.
+    A second call would wrap a patched function twice, or halve a private variable again.
     """
     layers = (kind for kind in vars(torch.nn).values() if isinstance(kind, type))
-    owners: list[Any] = [torch, torch.Tensor, torch.nn.functional, torch.nn.init, *layers]
+    # A script may reach these without their names, as through `type(layer)`.
+    usual: list[Any] = [torch, torch.Tensor, torch.nn.functional, torch.nn.init, *layers]
 
     def read() -> Content:
+        places = {id(owner): (owner, set[str]()) for owner in usual} | packages.library_places()
         return {
             f"{owner.__name__}.{name}": value
-            for owner in owners
-            for name, value in list(vars(owner).items())
-            if type(value) is FunctionType and is_of_script(value)
+            for owner, assigned in places.values()
+            for name, value in list(namespace_of(owner).items())
+            if name in assigned or (type(value) in (FunctionType, type) and packages.uses(value))
         }
 
     return Holder("", read, None)

@@ -26,7 +26,7 @@ import random
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import suppress
 from enum import Enum
@@ -198,7 +198,7 @@ class Classifier:
         kind = type(value)
         if is_constant(value):
             return _OF_PROCESS if kind is torch.device and self._frameworks else COPIED
-        if id(value) in self._further_ids or _is_or_wraps(value, self._ids) or is_of_runtime(kind):
+        if id(value) in self._further_ids or is_or_wraps(value, self._ids) or is_of_runtime(kind):
             return PROTECTED
         if issubclass(kind, Tensor):
             if storage_of(value) in self._storages:
@@ -265,7 +265,7 @@ def is_readable(tensor: Tensor) -> bool:
     return bool(storage.nbytes()) or not local.numel()
 
 
-def _is_or_wraps(value: Any, ids: set[int]) -> bool:
+def is_or_wraps(value: Any, ids: Container[int]) -> bool:
     """Return whether a value has one of these ids, or only wraps such modules or an optimizer."""
     if id(value) in ids:
         return True
@@ -276,7 +276,7 @@ def _is_or_wraps(value: Any, ids: set[int]) -> bool:
         inner = [part for table in tables for part in table.values() if part is not None]
     elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
         inner = [value.optimizer]
-    return bool(inner) and all(_is_or_wraps(part, ids) for part in inner)
+    return bool(inner) and all(is_or_wraps(part, ids) for part in inner)
 
 
 # ---------------------------------------------------------------- the walk

@@ -234,6 +234,61 @@ def test_a_count_of_a_helper_is_named_but_no_dict_of_protected_objects(capfd):
     assert names_in(said_by(capfd, with_keywords)) == ["count", "logs"]
 
 
+class EarlyStopping:
+    best = math.inf
+
+    def __call__(self, loss: float) -> bool:
+        return not self._is_better(loss)
+
+    def _is_better(self, loss: float) -> bool:
+        if is_better := loss < self.best:
+            self.best = loss
+        return is_better
+
+
+class Masks:
+    mask, read_s = None, 0.0
+
+    def get(self, sizes: dict) -> float:
+        if self.mask is None:
+            self.mask = sizes[1] = 1.0
+        self.read_s += time.time()
+        return self.mask
+
+
+@torch.no_grad()
+def decay(options: dict, parts: list) -> None:
+    options["noise"] *= 0.5
+    parts.append(1)
+
+
+def with_late_helpers(job, loader, protect, step, model, groups):
+    stopping, kept, masks, sizes = EarlyStopping(), EarlyStopping(), Masks(), {}
+    options, lowest = {"noise": 1.0}, math.inf
+
+    def remember(loss):
+        nonlocal lowest
+        if loss < lowest:
+            lowest = loss
+            LOSSES.append(loss)
+
+    protect(kept=kept)
+    for _ in job.epochs(2):
+        parts = []
+        for x in loader:
+            loss = step(x * options["noise"])
+        decay(options, parts=parts)
+        if job.rank == 1:
+            remember(loss)
+        if stopping(loss) or kept(loss * masks.get(sizes)):
+            break
+
+
+def test_a_later_change_by_a_helper_is_named_but_no_cache(capfd):
+    names = names_in(said_by(capfd, with_late_helpers))
+    assert names == ["LOSSES", "lowest", "options", "stopping"]
+
+
 def enumerated(job, loader, protect, step, model, groups):
     protect()
     for _ in job.epochs(1):

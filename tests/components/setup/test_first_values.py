@@ -196,9 +196,23 @@ STUCK = {  # the path that is named, the preamble and the train function
     "numbers": ("numbers = (number for number in range(9)); next(numbers)", "next(numbers)"),
     "net": ("net = torch.nn.Linear(1, 1)", "net.register_forward_hook(print)"),
     "case_library.size": ("import case_library", "case_library.size //= 2"),
+    "case_library._size": ("import case_library as lib", "lib._size //= 2"),
+    "Layer.forward": (
+        "def patch(kind): kind.forward = lambda self: 2",
+        "import case_library; patch(case_library.Layer)",
+    ),
+    "": (  # the library's own cache only has the name of an attribute of the script
+        "import case_library, argparse",
+        "self = argparse.Namespace(); self._size = case_library.Layer().forward()",
+    ),
     "os.environ.CASE_IMPORTED": ("", "os.environ['CASE_IMPORTED'] = '0'; import case_library"),
 }
-LIBRARY = "import os; size = 8; os.environ['CASE_IMPORTED'] = '1'"
+LIBRARY = """
+import os; size = _size = 8; os.environ['CASE_IMPORTED'] = '1'
+class Layer:
+    def forward(self):
+        global _size; _size = 1
+"""
 
 
 @pytest.mark.parametrize("path", STUCK)
@@ -326,6 +340,7 @@ IN_THE_LOOP = {  # the path that is named
     "a, b, c, d": SET_BACK["generators"],
     "scale": ("scale = torch.ones(3)", "scale.data[1] = 2"),
     "files": SET_BACK["shuffled data"],
+    "teacher": ("teacher = torch.nn.Linear(2, 2)", "teacher.weight.data.mul_(0.9)"),
     "late": ("", "global late; late = 1"),
     "": (
         "from random import shuffle\nfrom numpy.random import rand\nkept = {'a': [1, 2]}\n"
@@ -342,7 +357,18 @@ def test_what_the_loop_has_changed_is_named_once(start: Start, path: str) -> Non
     for expected in (path, ""):
         changes.begin({"kept": vars(process.script).get("kept")})
         process.call()
-        assert changes.end().partition("changed ")[2].partition(" without")[0] == expected
+        named = [line.partition("changed ")[2].partition(" without")[0] for line in changes.end()]
+        assert named == [expected] * bool(expected)
+
+
+def test_data_that_nothing_compares_is_named(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("resilient.setup.loop_changes.MAX_COST", 1 << 16)
+    process = start("early = numpy.ones(1 << 14)", "global late; late = numpy.ones(1 << 14)")
+    process.call()
+    changes = LoopChanges(process.script.main, {})
+    changes.begin({}, process.first.watched_ids())
+    (line,) = changes.end()
+    assert "continues with late as the set-up makes it" in line
 
 
 def test_a_setting_that_differs_at_the_same_place_is_named(capfd: pytest.CaptureFixture) -> None:
