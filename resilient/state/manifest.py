@@ -239,6 +239,10 @@ class OptimizerMetadata(Struct, frozen=True):
         return [name for group in self.groups for name in group.parameters]
 
 
+MadeAs = dict[str, tuple[str, int]]
+"""For the path of each object that the set-up has made, its path and its digest at that time."""
+
+
 class Metadata(Struct, frozen=True):
     """All values of the state that are not tensors. A `Node` refers to a tensor by its name.
 
@@ -247,12 +251,14 @@ class Metadata(Struct, frozen=True):
             None for those that may differ between the ranks, which are in `record` and `fields`.
         record: the `RankRecord` of the rank that has made the snapshot; see rank_state.py.
         fields: the values of this rank that are too large for its record.
+        made_as: for the parts of the schedulers; see objects/schedulers.py.
     """
 
     objects: dict[str, Node] = {}
     optimizers: dict[str, OptimizerMetadata] = {}
     record: bytes = b""
     fields: dict[str, Node] = {}
+    made_as: MadeAs = {}
 
     @property
     def names(self) -> set[str]:

@@ -50,16 +50,18 @@ class Part(NamedTuple):
             return {name: its for name, its in by_name.items() if is_wanted(name)}
 
         manifest, old, tensors = self
-        metadata = Metadata(some(old.objects), some(old.optimizers), old.record, some(old.fields))
+        objects, optimizers = some(old.objects), some(old.optimizers)
+        metadata = Metadata(objects, optimizers, old.record, some(old.fields), some(old.made_as))
         return Part(replace(manifest, entries=some(manifest.entries)), metadata, some(tensors))
 
     def together_with(self, other: Part) -> Part:
         """Return this part with the tensors and the values of another one, but not its record."""
         manifest, own, more = self.manifest, self.metadata, other.metadata
         objects, optimizers = own.objects | more.objects, own.optimizers | more.optimizers
+        made_as = own.made_as | more.made_as
         return Part(
             replace(manifest, entries=manifest.entries | other.manifest.entries),
-            Metadata(objects, optimizers, own.record, own.fields | more.fields),
+            Metadata(objects, optimizers, own.record, own.fields | more.fields, made_as),
             self.tensors | other.tensors,
         )
 

@@ -355,7 +355,7 @@ class LiveState:
         assert registry is not None
         (objects, others), fields = registry.read_objects(), of_rank.tensors
         optimizers = {entry.name: entry.state_dict() for entry in registry.optimizers}
-        metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields)
+        metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields, registry.made_as)
         states = self._all_states(registry)
         of_buffers, of_fields = self._copies
         buffers = of_buffers.take(registry.read_buffers(), is_apart=is_apart)

@@ -23,12 +23,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
 from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
-from resilient.state.manifest import Entry, Metadata, Scope, entry_of
+from resilient.state.manifest import Entry, MadeAs, Metadata, Scope, entry_of
 from resilient.state.objects.fills import allocate, take_over
 from resilient.state.objects.modules import BufferSlot, ProtectedModule
 from resilient.state.objects.optimizer_attributes import driven_by
 from resilient.state.objects.optimizers import ProtectedOptimizer, with_driven
 from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
+from resilient.state.objects.schedulers import ProtectedScheduler
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
@@ -104,7 +105,8 @@ class ProtectedObjects:
         self.of_rank: dict[str, Any] = {}
         self._modules: dict[str, ProtectedModule] = {}
         self._buffers: dict[str, BufferSlot] = {}
-        self._others: list[tuple[str, Protectable | LRScheduler]] = []
+        self._others: list[tuple[str, Protectable]] = []
+        self.schedulers: dict[str, ProtectedScheduler] = {}
         self._claimed = derived_ids(objects)
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
@@ -180,8 +182,9 @@ class ProtectedObjects:
         return [entry.optimizer for entry in self.optimizers]
 
     @property
-    def schedulers(self) -> dict[str, LRScheduler]:
-        return {name: value for name, value in self._others if isinstance(value, LRScheduler)}
+    def made_as(self) -> MadeAs:
+        """`Metadata.made_as` for the last result of `read_objects`."""
+        return {k: v for entry in self.schedulers.values() for k, v in entry.made_as.items()}
 
     @property
     def extra_states(self) -> list[str]:
@@ -247,7 +250,11 @@ class ProtectedObjects:
         if isinstance(value, torch.amp.GradScaler):
             self.scalers.append(value)
             self._others.append((name, _Scaler(value)))
-        elif isinstance(value, (LRScheduler, Protectable)):
+        elif isinstance(value, LRScheduler):
+            old = before.schedulers[name] if before else None
+            self.schedulers[name] = old or ProtectedScheduler(name, value, self._names)
+            self._others.append((name, self.schedulers[name]))
+        elif isinstance(value, Protectable):
             self._others.append((name, value))
         else:
             self.of_rank[name] = value
@@ -443,7 +450,8 @@ class ProtectedObjects:
         """Return a part of a checkpoint with the objects that the script protects now, as far as
         this loses no weights and no optimizer. Also return the changes in words."""
         first, (objects, copies) = self.read_tensors(), self.read_objects()
-        first.metadata, first.others = structs.replace(first.metadata, objects=objects), copies
+        first.metadata = structs.replace(first.metadata, objects=objects, made_as=self.made_as)
+        first.others = copies
         saved, entries = part.metadata.names, part.manifest.entries
         # Another rank may get this part; see `with_first_values`.
         new = self._of_all(objects.keys() - saved)
@@ -579,6 +587,8 @@ class ProtectedObjects:
 
     def restore_others(self, snapshot: StateSnapshot) -> None:
         """Restore the hyperparameters, and objects such as schedulers."""
+        for scheduler in self.schedulers.values():
+            scheduler.made_as = snapshot.metadata.made_as
         for name, value in self._others:
             value.load_state_dict(self._unpack(snapshot, name))
         for entry in self.optimizers:

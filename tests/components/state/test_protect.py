@@ -988,6 +988,32 @@ def test_scheduler_that_writes_the_rate_when_loaded():
     assert [group["lr"] for group in again.optimizer.param_groups] == rates
 
 
+def test_a_scheduler_is_restored_into_the_objects_that_it_still_had():
+    made = []
+
+    def make(optimizer):
+        scheduler = SCHEDULERS["sequential"](optimizer)
+        made.append(([], torch.zeros(2), [0], {"epochs": len(made)}))
+        seen, total, scheduler.replaced, scheduler.options = made[-1]
+        scheduler._schedulers[1].pair = seen, {"total": total}
+        return scheduler
+
+    protected, build = Protected(), full_build(OPTIMIZERS["SGD"], make)
+    run = Run(protected, build)
+    made[0][0].append(1)
+    made[0][1].add_(2)
+    run.objects["scheduler"].replaced = [3]
+    for step in 1, 2:
+        run.train()
+        protected.state_copies()
+        run = Run(protected, build, ResumePoint.in_memory(step, (0,)))
+        scheduler, (seen, total, replaced, options) = run.objects["scheduler"], made[-1]
+        pair = scheduler._schedulers[1].pair
+        assert pair[0] is seen and pair[1]["total"] is total
+        assert (seen, total.tolist(), scheduler.replaced) == ([1], [2, 2], [3])
+        assert (replaced, options) == ([0], {"epochs": step})
+
+
 def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     """The rank gets the state from elsewhere, but the disk may have its generators."""
     notes = []
