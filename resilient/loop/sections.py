@@ -108,10 +108,8 @@ class Sections:
         context.interrupted_section_step = -1
         if point.kind is not ResumeKind.MEMORY or self.are_repeated:
             return
-        if generation_context.rank not in point.source_ranks:
-            was_interrupted |= self._ended_in_section(
-                generation_context.predecessor or context.page
-            )
+        if generation_context.predecessor is not None:
+            was_interrupted |= self._ended_in_section(generation_context.predecessor)
         interrupted = [[int(was_interrupted)]]
         if generation_context.has_peers:
             interrupted = gather_words(interrupted[0], dist.group.WORLD)

@@ -45,6 +45,7 @@ HARD_SCRIPTS = [
     SIMPLE._replace(layout="FSDP2", means="kept DLPack", fault="none"),
     SIMPLE._replace(holder="private module attribute", kind="numpy float32", means="rebinding"),
     SIMPLE._replace(holder="object attribute", change="middle", fault="kill all"),
+    SIMPLE._replace(holder="object attribute", size=4, place="section", fault_step=5),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
 
