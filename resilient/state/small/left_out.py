@@ -50,6 +50,7 @@ from resilient.state.objects.walk import (
 )
 from resilient.state.small.gradients import CarriedGradients
 from resilient.state.small.optimizer_probe import OptimizerProbe
+from resilient.state.small.partial_loads import PartialLoads, PartSums
 from resilient.torch_private import ddp
 from resilient.torch_private.tensors import (
     global_hooks,
@@ -67,6 +68,7 @@ IN_PARAMETER = "only the elements of a parameter are saved"
 OF_OPTIMIZER = "it is outside of the optimizer, or has more than numbers and tensors"
 HOOKS = "the set-up registers other hooks"
 NOT_LOADED = "its load_state_dict() has not brought its changes back"
+PARTLY_LOADED = f"{NOT_LOADED} completely"
 NOT_REMADE = "the first step after the restore has not changed it again"
 
 _LIBRARIES = PLATFORM | {*FRAMEWORKS, *MODELS, "resilient"}
@@ -110,6 +112,7 @@ class LeftOutValues:
         classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))
         declaring = {name: value for name, value in objects.items() if _declares_state(value)}
         self._declaring = _LeftOutWatch(declaring, classifier)
+        self._loads = PartialLoads(declaring, classifier)
         params = _parameters_in(objects)
         self._hooks = _Hooks(objects, params)
         self._gradients = CarriedGradients(params, objects.values())
@@ -158,7 +161,11 @@ class LeftOutValues:
     def _loaded(self) -> set[str]:
         return self._declaring.changed().union(*(kept.declared() for kept in self._kept))
 
-    def restored(self, unsaved: Unsaved) -> dict[str, str]:
+    def part_sums(self) -> PartSums:
+        """Return the checksums of the changes that a `load_state_dict()` should bring back."""
+        return self._loads.changes(self.unsaved.loaded)
+
+    def restored(self, unsaved: Unsaved, sums: PartSums) -> dict[str, str]:
         """Return the reason for each path of a restored record that has not come back."""
         self.unsaved, self._expected = unsaved, set(unsaved.remade)
         self._gradients.expect(unsaved.gradients)
@@ -168,6 +175,7 @@ class LeftOutValues:
         there = self._declaring.changed().union(*(kept.changed() for kept in self._kept))
         unseen = {path: UNREADABLE.reason for probe in self._probes for path in probe.native}
         unseen |= self._watches[OF_OPTIMIZER].blind_spots() | self._watches[IN_CODE].blind_spots()
+        unseen |= dict.fromkeys(self._loads.lost(sums, there), PARTLY_LOADED)
         return unseen | dict.fromkeys(set(unsaved.loaded) - there, NOT_LOADED)
 
     def look(self) -> None:

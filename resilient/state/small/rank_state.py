@@ -62,7 +62,8 @@ from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small.gradients import CARRIED
-from resilient.state.small.left_out import HOOKS, LeftOutValues, Unsaved
+from resilient.state.small.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
+from resilient.state.small.partial_loads import PartSums
 from resilient.state.small.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 
@@ -140,6 +141,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         digests: of the state that replicas have in common, in the last two versions; see
             keeping/replicas.py.
         unsaved: see left_out.py.
+        part_sums: see partial_loads.py. Only the rank that has made these values has them.
     """
 
     generators: Generators = Generators()
@@ -155,6 +157,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
     unsaved: Unsaved = Unsaved()
+    part_sums: PartSums = {}
 
     @property
     def version(self) -> tuple[int, int, bool]:
@@ -234,7 +237,8 @@ def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
 def with_values_of(record: bytes, earlier: bytes) -> bytes:
     """Return a record with the generators and the values of an earlier one."""
     new, old = record_of(record), record_of(earlier)
-    return _encoder.encode(replace(new, generators=old.generators, values=old.values))
+    new = replace(new, generators=old.generators, values=old.values, part_sums=old.part_sums)
+    return _encoder.encode(new)
 
 
 def with_digest(record: bytes, step: int, value: int) -> bytes:
@@ -497,7 +501,7 @@ class RankState:
         """Return the reason for each path whose changes the restore has lost, or may have lost."""
         if not step or self._left_out is None:
             return {}
-        found = self._left_out.restored(record.unsaved)
+        found = self._left_out.restored(record.unsaved, record.part_sums)
         has_looked = is_comparison_due(step) or step <= max(self.by_step, default=0)
         for watcher in self._watchers:
             found |= watcher.blind_spots(has_looked=has_looked)
@@ -506,7 +510,8 @@ class RankState:
     def _name_unrestored(self, found: Mapping[str, str]) -> None:
         """Name each of these paths once, with its reason."""
         for reason, paths in self._not_named(found).items():
-            self._note(f"{paths} is as the set-up has made it, because {reason}. {_ADVICE}")
+            how = "as the load has left" if reason == PARTLY_LOADED else "as the set-up has made"
+            self._note(f"{paths} is {how} it, because {reason}. {_ADVICE}")
 
     def _not_named(self, reasons: Mapping[str, str]) -> dict[str, str]:
         """Return a list of the paths for each reason. Each path is returned only once."""
@@ -598,6 +603,7 @@ class RankState:
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
             self._committed.digests, self._left_out.unsaved if self._left_out else Unsaved(),
+            self._left_out.part_sums() if self._left_out and is_complete else {},
         )  # fmt: skip
 
     def _read_generators(self) -> Generators:
@@ -831,7 +837,10 @@ class RankState:
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
         _, own, reference = self._restored
+        reference = replace(reference, part_sums={})
         if own is not None:
+            if (own.num_sections, own.layout) != (reference.num_sections, self._layout):
+                own = replace(own, part_sums={})
             # The record of a section may be lost, but all ranks must agree on the version.
             record = replace(own, num_sections=reference.num_sections)
             record = record if own.is_complete else _caught_up(own, reference, self._differing)

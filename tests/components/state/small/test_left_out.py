@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import random
 import re
 import sys
 import weakref
@@ -203,6 +204,36 @@ def test_a_restore_names_what_a_state_dict_leaves_out():
     old.keeper.phase = 0
     new.take_over(old)
     assert not old.notes and new.named == ["keeper.forgotten"]
+
+
+class Partial:
+    def __init__(self) -> None:
+        self.parts = {"saved": 0, "count": 0, "best": None, "seen": [], "sum": torch.zeros(2)}
+        self.parts |= {"random": random.Random(0), "process": id(self), "loss": 0.0}
+
+    def state_dict(self):
+        return {"saved": self.parts["saved"], "loss": float(self.parts["loss"])}
+
+    def load_state_dict(self, state):
+        self.parts.update(state)
+
+
+PARTS = {
+    "count": lambda parts: parts.update(count=1),
+    "best": lambda parts: parts.update(best=0.5),
+    "seen": lambda parts: parts["seen"].append(1),
+    "sum": lambda parts: parts["sum"].data.add_(1),
+    "random": lambda parts: parts["random"].random(),
+}
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_a_restore_names_only_the_part_of_an_attribute_that_is_not_loaded(part):
+    old, new = (Call(lambda call: {"keeper": Partial()}) for _ in range(2))
+    old.keeper.parts.update(saved=1, loss=torch.ones(()))
+    PARTS[part](old.keeper.parts)
+    new.take_over(old)
+    assert not old.notes and new.named == [f"keeper.parts.{part}"]
 
 
 def decay(call):
