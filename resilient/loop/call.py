@@ -418,8 +418,7 @@ class TrainCall:
         for adapter in adapters.active():
             objects |= adapter.own_objects(FrameworkLoop(self, {}))
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
-        # Such an object must be equal on all ranks, but each stage has other parameters.
-        objects[KeptGradients.NAME] = KeptGradients([] if self._has_stages else optimizers)
+        objects[KeptGradients.NAME] = KeptGradients(optimizers)
         if self.steps.sections.recurring.tasks:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:

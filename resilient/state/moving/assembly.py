@@ -34,6 +34,7 @@ from resilient.state.moving.reshard import first_names, reshard
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.optimizers import (
+    KeptGradients,
     ProtectedOptimizer,
     hyperparameters_in,
     undivided_values,
@@ -66,6 +67,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
         states: `OptimizerMetadata.state` of each optimizer.
         undivided: the state of the optimizers that belongs to no parameter, by path.
         hyperparameters, made_as: those of all optimizers, by path; see `OptimizerMetadata`.
+        with_gradient: the parameters whose gradients outlive a step; see `KeptGradients`.
     """
 
     own: dict[str, _OwnTensor]
@@ -74,6 +76,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
     undivided: dict[str, Node]
     hyperparameters: dict[str, Node]
     made_as: dict[str, str]
+    with_gradient: list[str]
 
 
 _Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
@@ -130,9 +133,18 @@ def assemble(
     target = as_part(new, Manifest(aliases=registry.aliases))
     reshard(old, held, target, group, nodes=nodes, link=link, give_up=give_up)
     new.step, new.metadata = common.step, replace(metadata, optimizers=new.metadata.optimizers)
+    new.metadata = _with_gradients(new.metadata, reports, old)
     new.buffers = {}  # they are in place
     new.others = {name: tensor_of_node(node) for name, node in common.others.items()}
     return new
+
+
+def _with_gradients(metadata: Metadata, reports: _Reports, old: Layouts) -> Metadata:
+    """Return the metadata with the `KeptGradients` of the parameters that this rank has now."""
+    if not (kept := {name for report, _ in reports for name in report.with_gradient}):
+        return metadata
+    names = (name for saved in metadata.optimizers.values() for name in saved.parameters)
+    return KeptGradients.with_flags(metadata, (old.aliases.get(key, key) in kept for key in names))
 
 
 def _broadcast(part: Part | None, group: Any) -> _Undivided:
@@ -164,6 +176,7 @@ def _report_of(part: Part) -> bytes:
         undivided_values(part.metadata),
         hyperparameters_in(part.metadata),
         dict(pair for saved in part.metadata.optimizers.values() for pair in saved.made_as.items()),
+        KeptGradients.names_in(part.metadata),
     )
     return encode(report)
 

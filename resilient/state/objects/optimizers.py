@@ -18,9 +18,9 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from operator import is_
 from typing import Any, NamedTuple, NoReturn
 
@@ -672,14 +672,32 @@ class KeptGradients(Replicated):
 
     An optimizer skips a parameter without a gradient, but applies its momentum and its weight decay
     if the gradient is zero. So these parameters get zeros again after a fault.
+
+    The state has one flag for each parameter of the optimizers, so each pipeline stage has its own.
     """
 
     NAME = "job.gradients"
 
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         # The gradients behind a view are buffers of its framework.
-        self._optimizers = [its for its in optimizers if not isinstance(its, OptimizerView)]
+        self._optimizers = [
+            one
+            for one in {id(one): one for one in optimizers}.values()
+            if not isinstance(one, OptimizerView)
+        ]
         self._marked: set[int] = set()  # the optimizers that had gradients at an earlier commit
+
+    @classmethod
+    def names_in(cls, metadata: Metadata) -> list[str]:
+        """Return the parameters that have a gradient in the saved state of a job without views."""
+        names = (name for saved in metadata.optimizers.values() for name in saved.parameters)
+        return list(compress(names, metadata.objects.get(cls.NAME, {}).get("are_kept", b"")))
+
+    @classmethod
+    def with_flags(cls, metadata: Metadata, flags: Iterable[bool]) -> Metadata:
+        """Return a saved state with the flags of other parameters."""
+        objects = metadata.objects | {cls.NAME: {"are_kept": bytes(flags)}}
+        return structs.replace(metadata, objects=objects)
 
     def _params(self) -> list[Tensor]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)

@@ -1,9 +1,9 @@
 """Finds gradients that a script carries from one step into the next one. No restore has them.
 
 Most scripts have gradients at a commit, but clear them before the next backward pass. Only the
-next step shows whether a script does. So some small gradients serve as *witnesses*: one for each
-optimizer, and one for the parameters without an optimizer. A witness is carried if no backward pass
-finds it cleared before its optimizer steps.
+next step shows whether a script does. So the smallest gradients serve as *witnesses*: some for each
+optimizer, and some for the parameters without an optimizer. A witness is carried if no backward
+pass finds it cleared before its optimizer steps.
 
 In the first steps of a call, all gradients are witnesses, so the line comes early. After a restore,
 each witness that had a content is filled with -0.0. Adding to this number changes no bit, and a
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
-from itertools import compress, repeat
+from itertools import compress, islice, repeat
 from operator import attrgetter, is_not
 from typing import Any
 
@@ -28,6 +28,7 @@ from resilient.torch_private.tensors import local_tensor
 CARRIED = "the script carries its gradients from one step into the next one"
 
 _NUM_WATCHED_STEPS = 2
+_MAX_FURTHER, _MAX_ELEMENTS = 31, 1 << 18  # the witnesses after the first one of an optimizer
 _WAS_SEEN = "_was_witness"  # `Module.to` cannot swap a gradient to which a weak reference exists
 
 
@@ -47,6 +48,7 @@ class CarriedGradients:
         self._optimizers = [value for value in objects if isinstance(value, Optimizer)]
         self._open: dict[str, Tensor] = {}  # the parameters whose witness is not cleared yet
         self._last: set[str] = set()  # the newest result of `commit`
+        self._is_witness: dict[str, bool] = {}  # see `_further`
         self._watching = ExitStack()
         self._num_commits, self._has_looked = 0, False
         self.follow(params)
@@ -75,13 +77,13 @@ class CarriedGradients:
         found = set()
         for params in self._groups.values():
             has_gradient = map(is_not, map(attrgetter("grad"), params.values()), repeat(None))
-            for path, param in compress(params.items(), has_gradient):
+            for path, param in (rest := compress(params.items(), has_gradient)):
                 grad: Any = param.grad
                 if grad.layout is not torch.strided:
                     continue
                 is_new = path in self._last and _WAS_SEEN not in vars(grad)
                 if is_new or _has_content(param):
-                    found.add(path)
+                    found.update([path], self._further(islice(rest, _MAX_FURTHER)))
                 vars(grad)[_WAS_SEEN] = True
                 break
         self._last = found
@@ -89,6 +91,19 @@ class CarriedGradients:
             items = (item for params in self._groups.values() for item in params.items())
             self._watch({path: param for path, param in items if param.grad is not None})
         return found
+
+    def _further(self, params: Iterable[tuple[str, Tensor]]) -> list[str]:
+        """Return those of these gradients that are small, and had a content at their first commit.
+
+        Only the first commits of a call read them, so that no later step waits for the device.
+        """
+        paths = []
+        for path, param in params:
+            if path not in self._is_witness and self._num_commits <= _NUM_WATCHED_STEPS:
+                is_small = local_tensor(param).numel() <= _MAX_ELEMENTS
+                self._is_witness[path] = is_small and _has_content(param)
+            paths.append(path)
+        return list(filter(self._is_witness.get, paths))
 
     def expect(self, paths: Iterable[str]) -> None:
         """Find out whether the script misses the gradients for which `commit` gave these paths."""

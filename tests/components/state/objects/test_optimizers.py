@@ -437,11 +437,14 @@ def join_two_stages(rank: int) -> tuple[list[list[float]], list[str]]:
         for param in model.parameters():
             optimizer.state[param] = state = {"list": [0], "array": numpy.zeros(1), 0: 0}
             views.append([state, state["list"], state["array"][:]])
-        if entries.enter(mesh, point, model=model, optimizer=optimizer) == 0:
+        kept = {KeptGradients.NAME: KeptGradients([optimizer])}
+        if entries.enter(mesh, point, model=model, optimizer=optimizer, **kept) == 0:
+            model[str(rank)].weight.grad = torch.zeros(2, 2) if rank else None
             for view in views[0]:
                 view[0] = optimizer.param_groups[0]["tally"] = 1 + rank
             entries.state.commit(1)
         point = entries.leave()
+    assert [param.grad is None for param in model.parameters()] == [True, False]
     return [[float(view[0]) for view in of_stage] for of_stage in views], notes
 
 

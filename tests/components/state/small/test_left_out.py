@@ -272,8 +272,26 @@ def test_carried_gradients_are_named_early_and_in_the_step_that_misses_them(habi
     new.state.detach(resets=False)
     is_carried = habit in ("kept", "decayed")
     assert old.named == ["model.bias.grad, model.weight.grad"] * is_carried
-    assert new.named == ["model.bias.grad"] * is_carried
+    assert new.named == old.named
     assert torch.autograd.backward is backward
+
+
+@pytest.mark.parametrize("is_carried", [False, True])
+def test_a_larger_gradient_is_named_if_only_the_step_after_a_fault_needs_it(is_carried):
+    old, new = Call(), Call()
+    for step in 1, 2, 3, 4:
+        old.optimizer.zero_grad()
+        old.backward()
+        old.optimizer.step()
+        if not is_carried:
+            old.model.weight.grad.zero_()
+        old.state.commit(step)
+    new.take_over(old)
+    new.model.bias.grad = None
+    new.backward()
+    new.optimizer.step()
+    new.state.detach(resets=False)
+    assert not old.notes and new.named == ["model.weight.grad"] * is_carried
 
 
 def test_a_commit_makes_no_call_for_each_module_or_parameter():
