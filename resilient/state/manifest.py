@@ -208,10 +208,16 @@ class Manifest(Struct, frozen=True):
 
 
 class ParameterGroup(Struct, frozen=True):
-    """A parameter group of an optimizer, with the names of its parameters."""
+    """A parameter group of an optimizer, with the names of its parameters.
+
+    Attributes:
+        deleted: the keys that the training has removed. Any other key that is not saved stays,
+            because the script may have got a new scheduler since the checkpoint.
+    """
 
     hyperparameters: Node
     parameters: list[str]
+    deleted: list[str] = []
 
 
 class OptimizerMetadata(Struct, frozen=True):

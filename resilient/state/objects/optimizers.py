@@ -18,9 +18,10 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, compress, islice
+from inspect import iscode, isfunction, unwrap
+from itertools import chain, compress, islice, repeat
 from operator import is_
 from typing import Any, NamedTuple, NoReturn
 
@@ -140,6 +141,7 @@ class ProtectedOptimizer(Protectable):
         self._group_nodes: list[Node] = []
         self._names_by_group: list[list[str]] = []
         self._is_regrouped = False
+        self._deleted: list[list[str]] = []  # as restored. The optimizer may outlive its call.
         self._groups: list[ParameterGroup] = []
         self.look_again()
 
@@ -169,7 +171,7 @@ class ProtectedOptimizer(Protectable):
         self._has_own_groups = not any(groups is other.optimizer.param_groups for other in others)
         if before is not None:
             self.attributes, self._in_groups = before.attributes, before._in_groups
-            self._made = before._made
+            self._made, self._deleted = before._made, before._deleted
             return
         self._read_state({})
         self._made, self._read_from = self._of_state.tensors | self._mutables(), None
@@ -226,6 +228,7 @@ class ProtectedOptimizer(Protectable):
         groups += map(_copy_of, self.first_groups[len(groups) :])
         for group, first in zip(groups, self.first_groups, strict=True):
             group["params"][:] = first["params"]
+            group.update(first | group)  # the code that deletes a key may run again
 
     def tensors(self) -> Tensors:
         """Return the tensors to which the last `state_dict` refers, by names such as
@@ -381,7 +384,7 @@ class ProtectedOptimizer(Protectable):
             self._in_groups.clear()
         changed = False
         for index, group in enumerate(groups):
-            values = list(group.values())
+            values = [*group, *group.values()]
             old = self._group_values[index]
             if old is not None and len(old) == len(values) and all(map(is_, old, values)):
                 continue
@@ -398,26 +401,37 @@ class ProtectedOptimizer(Protectable):
             immutable = all(isinstance(item, _IMMUTABLE) for item in flat)
             self._group_values[index] = values if immutable else None
         if changed:  # create a new list, because snapshots refer to the old one
-            self._groups = list(map(ParameterGroup, self._group_nodes, self._names_by_group))
+            columns = self._group_nodes, self._names_by_group, self._deleted_keys()
+            self._groups = list(map(ParameterGroup, *columns))
         return self._groups
+
+    def _deleted_keys(self) -> Iterator[list[str]]:
+        """Yield `ParameterGroup.deleted` for each group."""
+        firsts = chain(self.first_groups, repeat(getattr(self.optimizer, "defaults", {})))
+        restored = chain(self._deleted, repeat([]))
+        for group, first, old in zip(self.optimizer.param_groups, firsts, restored, strict=False):
+            gone = {*first, *old}.difference(group)
+            yield sorted(key for key in gone if type(key) is str)
 
     def computed_values(self) -> list[str]:
         """Return the paths of the restored values that may depend on the number of ranks.
 
         Nothing shows how a value was computed, so this only chooses a line. It leaves out the
-        numbers of steps, the tensors with the shape of their parameter, and torch's own state.
+        numbers of steps, and torch's own state. The usual hyperparameters and the tensors with the
+        shape of their parameter count only if a method mentions the number of ranks.
         """
         saved = self.state_dict()
         paths = list(undivided_values(Metadata(optimizers={self.name: saved})))
         if self._known.packages:
+            knows_size = _mentions_world_size(type(self._holder))
             for first, group in zip(self.first_groups, self.hyperparameters(), strict=False):
-                keys = group.keys() - self.optimizer.defaults.keys()
+                keys = group.keys() - (() if knows_size else self.optimizer.defaults)
                 new = (key for key in keys if not _is_equal(first.get(key), group[key]))
                 paths += (f"{self.name}.param_groups.{key}" for key in new)
             for param in self.params:
                 state = self.state.get(param, {})
                 for key, value in state.items() if isinstance(state, dict) else [("", state)]:
-                    if getattr(value, "shape", None) != param.shape:
+                    if knows_size or getattr(value, "shape", None) != param.shape:
                         paths.append(f"{self.name}.state.{key}")
         return sorted({path for path in paths if not path.endswith(".step")})
 
@@ -508,6 +522,10 @@ class ProtectedOptimizer(Protectable):
         `load_state_dict` may have changed the learning rate."""
         saved = [unpack(group.hyperparameters, _no_tensor) for group in state.groups]
         self.set_hyperparameters(saved)
+        self._deleted = [group.deleted for group in state.groups]
+        for group, keys in zip(self.optimizer.param_groups, self._deleted, strict=True):
+            for key in keys:
+                group.pop(key, None)
 
     def hyperparameters(self) -> list[dict[str, Any]]:
         """Return the parameter groups without parameters and state, with numbers for tensors."""
@@ -723,6 +741,20 @@ class KeptGradients(Replicated):
         for param, is_kept in zip(self._params(), state["are_kept"], strict=False):
             if is_kept and param.grad is None:
                 param.grad = torch.zeros_like(param, dtype=param.grad_dtype)
+
+
+def _mentions_world_size(kind: type) -> bool:
+    """Return whether a method other than the constructor has a name for the number of ranks.
+
+    An optimizer that also asks for its rank, as Muon does, is taken to divide only its work.
+    """
+    members = (item for base in kind.__mro__ for item in vars(base).items())
+    methods = (value for name, value in members if name != "__init__" and isfunction(value))
+    todo = [getattr(unwrap(method), "__code__", None) for method in methods]
+    for code in filter(iscode, todo):
+        todo += code.co_consts + code.co_names + code.co_freevars
+    words = " ".join(word for word in todo if type(word) is str and word.isidentifier()).lower()
+    return "world_size" in words and "rank" not in words
 
 
 def _copy_of(group: dict[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,8 @@ These are the attributes that optimizer_attributes.py leaves out, and the values
 `state_dict()` of the optimizer takes from a closure, a global variable, a class or a parameter.
 
 That method never runs, because it may copy, gather or change all of the state. **The names in its
-code show what it can read.** This is a guess, which only chooses a line.
+code show what it can read.** This is a guess, which only chooses a line. Code that uses
+`globals()` or a module as a whole may compute a name, so all variables of this module count.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import dis
 import sys
 from collections.abc import Iterator
+from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -34,6 +36,27 @@ def _instructions_in(code: CodeType) -> Iterator[dis.Instruction]:
     for instruction in dis.get_instructions(code):
         is_code = isinstance(instruction.argval, CodeType)
         yield from _instructions_in(instruction.argval) if is_code else (instruction,)
+
+
+def _opened_by(function: FunctionType) -> Iterator[dict[str, Any]]:
+    """Yield the variables of each module in which a function may look up a computed name."""
+    scope = function.__globals__ | variables_of(function)
+    value: Any = None
+    instructions = (i for i in _instructions_in(function.__code__) if i.opname != "EXTENDED_ARG")
+    for instruction, following in pairwise(instructions):
+        operation, name = instruction.opname, instruction.argval
+        if operation in ("LOAD_GLOBAL", "LOAD_DEREF"):
+            value = scope.get(name)
+            if name in ("globals", "eval"):
+                yield function.__globals__
+        else:
+            is_part = operation == "LOAD_ATTR" and type(value) is ModuleType
+            value = vars(value).get(name) if is_part else None
+        if type(value) is ModuleType and _is_followed(value.__name__):
+            word = following.argval  # as in `module.word` or in `getattr(module, "word")`
+            is_attribute = following.opname in ("LOAD_ATTR", "LOAD_METHOD") and word != "__dict__"
+            if not is_attribute and not (following.opname == "LOAD_CONST" and word in vars(value)):
+                yield vars(value)
 
 
 class OptimizerProbe:
@@ -94,6 +117,7 @@ class OptimizerProbe:
         names, module = set[str](), function.__globals__
         self._places.append((function.__name__, function, None))
         self._places.append((module.get("__name__", ""), module, names))
+        self._places += ((found.get("__name__", ""), found, None) for found in _opened_by(function))
         for instruction in _instructions_in(function.__code__):
             operation, argument = instruction.opname, instruction.argval
             if operation == "LOAD_GLOBAL":
@@ -111,6 +135,8 @@ class OptimizerProbe:
         for path, holder, names in self._places:
             variables = holder if type(holder) is dict else variables_of(holder)
             for name in variables if names is None else variables.keys() & names:
+                if name in ("__builtins__", "__warningregistry__"):
+                    continue
                 key = f"{path}.{name}"
                 while found.setdefault(key, variables[name]) is not variables[name]:
                     key += "'"  # two functions may have the same name

@@ -8,6 +8,7 @@ import re
 import threading
 import weakref
 from pathlib import Path
+from types import ModuleType
 
 import msgspec
 import numpy
@@ -260,6 +261,48 @@ def test_state_that_only_state_dict_knows_is_named_at_the_commit_of_its_first_ch
         is_named = [note.partition(",")[0].endswith(f"{place} has changed") for note in notes]
         assert is_named == ([] if place == "nowhere" else [True]), notes
     assert optimizer.first.min() > 3
+
+
+@pytest.mark.parametrize(
+    "code", ["globals()[name]", "getattr(own, name)", "own.__dict__[name]", "own.other"]
+)
+def test_what_state_dict_takes_under_a_computed_name_is_named(code):
+    module, notes = ModuleType("helper"), []
+    vars(module).update(own=module, total_1=0, other=0)
+    exec(f"def read(self):\n name = f'total_{{self.rank}}'\n return {code}", vars(module))
+    kind = type("Computed", (Counting,), {"state_dict": module.read})
+    objects = enter(protected := Protected(note=notes.append), kind)
+    module.total_1 = 1
+    train(protected, *objects, range(1))
+    assert ["helper.total_1 has changed" in note for note in notes] == [True] * ("name" in code)
+
+
+def test_a_key_that_the_training_deletes_from_a_group_stays_deleted():
+    protected, point = Protected(), BEGINNING
+    for step in range(3):
+        keys = {"warm": True, f"new in call {step}": 1}
+        objects = enter(protected, lambda ps, k=keys: torch.optim.SGD([{"params": ps, **k}]), point)
+        (group,) = objects[1].param_groups
+        assert ("warm" in group) == (not step) and f"new in call {step}" in group
+        protected.replay.drop_added_groups()
+        del group["warm"]
+        train(protected, *objects, [step])
+        protected.state_copies()
+        point = ResumePoint.in_memory(step + 1, (0,))
+
+
+def test_all_values_of_a_step_that_knows_the_number_of_ranks_may_depend_on_it():
+    class Scaling(torch.optim.SGD):
+        world_size = 2
+
+        def step(self, closure=None):
+            (group,) = self.param_groups
+            group["lr"] = 0.1 * self.world_size
+            self.state[group["params"][0]]["share"] = group["params"][0].grad / self.world_size
+
+    train(protected := Protected(), *enter(protected, Scaling), range(1))
+    (entry,) = protected.live.registry.optimizers
+    assert entry.computed_values() == ["optimizer.param_groups.lr", "optimizer.state.share"]
 
 
 def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_a_fault():
