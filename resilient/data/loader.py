@@ -32,7 +32,7 @@ from resilient.data.stream import Stream
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
 from resilient.state.objects.protectable import Replicated
-from resilient.state.objects.settings import differences
+from resilient.state.settings import differences
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)

@@ -38,8 +38,8 @@ from resilient.loop.context import ProcessContext
 from resilient.loop.result import Result
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
+from resilient.state import settings
 from resilient.state.gather import gather_words
-from resilient.state.objects import settings
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small.rank_state import EpochStart
 from resilient.state.small.rng import set_seed

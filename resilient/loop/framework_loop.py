@@ -13,7 +13,7 @@ from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
 from resilient.loop.sections import Section
 from resilient.protocol.model import ResumeKind
-from resilient.state.objects.settings import differences
+from resilient.state.settings import differences
 from resilient.stderr import say
 
 if TYPE_CHECKING:

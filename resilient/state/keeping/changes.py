@@ -6,8 +6,8 @@ user is told of each change, and the code that runs again before the first step 
 
 from __future__ import annotations
 
+from resilient.state import settings
 from resilient.state.keeping.live import LiveState
-from resilient.state.objects import settings
 from resilient.state.objects.values import load
 from resilient.state.small.rank_state import EpochStart
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from resilient.errors import CheckpointMissing
+from resilient.state import settings
 from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
 from resilient.state.keeping.changes import ScriptChanges
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState, host_copies
-from resilient.state.objects import settings
 from resilient.state.small.rank_state import EpochStart
 from resilient.state.snapshot import Tensors, local_of
 
