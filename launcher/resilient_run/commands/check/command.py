@@ -157,8 +157,7 @@ class Checkup:
         if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
             names = ", ".join(sorted(lost))
             self._refute("objects without protection", f"DIFFER after a fault: {names}")
-        for note in dict.fromkeys(self._notes):
-            print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
+        self._print_notes()
         verdict = "All runs match." if self._is_safe else "The script is not safe yet."
         print(f"\n{verdict} The check has not run:")
         for what in self._not_run(reference, stop_step):
@@ -180,7 +179,13 @@ class Checkup:
         width = max(len(row[0]) for row in rows)
         for path, fate, reason in [("path", "fate", "reason"), *sorted(rows)]:
             print(printable(f"{path:{width}}  {fate:16}{reason}"))
+        print(f"\nThis is true after {len(run.steps)} steps. A fault resets what is not protected.")
+        self._print_notes()
         return 0
+
+    def _print_notes(self) -> None:
+        for note in dict.fromkeys(self._notes):
+            print("\n" + printable(note if "\n" in note else textwrap.fill(note, 100)))
 
     def _not_run(self, reference: Recording, stop_step: int) -> Iterator[str]:
         """Yield what a real job may do, and no run of this check has done."""

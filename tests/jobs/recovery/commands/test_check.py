@@ -103,7 +103,8 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
 
 @pytest.mark.slow
 def test_the_table_of_paths(check):
-    code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
+    code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer", "average")
+    assert "after 4 steps" in text and "carries average" in text, text
     assert code == 0 and "model.*.seen copied it has changed" in text, text
     assert "model.*.large left out the changed attributes of a module may have" in text, text
     assert "model.parameters() by reference" in text and "saver copied its state_dict()" in text
