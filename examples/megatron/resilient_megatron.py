@@ -5,7 +5,7 @@ from megatron.core.distributed import DistributedDataParallel
 from megatron.core.optimizer import MegatronOptimizer
 from megatron.core.tensor_parallel import get_cuda_rng_tracker
 
-from resilient.adapter import Adapter, ConfigError, Fields, Shard, check_release
+from resilient.adapter import Adapter, ConfigError, Fields, Internals, Shard, check_release
 
 
 class MegatronAdapter(Adapter):
@@ -38,11 +38,15 @@ class MegatronShard(Shard):
         self._optimizers = getattr(optimizer, "chained_optimizers", [optimizer])
         kinds = "tensor_model", "pipeline_model", "expert_model", "expert_tensor"
         self.layout = str([getattr(model, f"{kind}_parallel_size") for kind in kinds])
+        holders = {f"chunk{index}": chunk for index, chunk in enumerate(chunks)}
+        holders |= {f"optimizer{index}": part for index, part in enumerate(self._optimizers)}
+        configs = {f"{name}.config": holder.config for name, holder in holders.items()}
+        self._internals = Internals(["megatron"], holders | {"optimizer": optimizer}, configs)
 
     def parts(self):
         # These are optimizers of torch. Their hooks show the job where the state changes.
         inner = {f"part{index}": its.optimizer for index, its in enumerate(self._optimizers)}
-        return inner | {"random": RandomStates()}
+        return inner | {"random": RandomStates(), "internals": self._internals}
 
     def tensors(self):
         # A script may change these without their master weights.

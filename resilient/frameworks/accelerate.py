@@ -24,6 +24,7 @@ from resilient.adapter import (
     Adapter,
     CallPlace,
     ConfigError,
+    Internals,
     Loop,
     Replicated,
     around,
@@ -172,6 +173,7 @@ def _watch_saves(kind: Any) -> None:
 
 
 def _note_accelerator(accelerator: Any) -> None:
+    Internals.watch("accelerator", accelerator)
     is_numbered = accelerator.project_configuration.automatic_checkpoint_naming
     if is_numbered and accelerator not in _accelerators:
         _accelerators.append(accelerator)

@@ -23,6 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from resilient.adapter import (
     Adapter,
     ConfigError,
+    Internals,
     OptimizerView,
     Replicated,
     Shard,
@@ -54,7 +55,7 @@ class DeepSpeedSupport(Adapter):
         rest = {name: its for name, its in objects.items() if id(its) not in inside}
         for name in sorted(rest.keys() - engines.keys()):
             _check_other(name, rest[name])
-        return rest | {name: EngineShard(its) for name, its in engines.items()}
+        return rest | {name: EngineShard(name, engine) for name, engine in engines.items()}
 
 
 def _parts_of(engine: Any) -> list[Any]:
@@ -64,8 +65,8 @@ def _parts_of(engine: Any) -> list[Any]:
 class EngineShard(Shard):
     """The state of an engine on this rank."""
 
-    def __init__(self, engine: Any) -> None:
-        self._engine, self._zero = engine, (zero := engine.optimizer)
+    def __init__(self, name: str, engine: Any) -> None:
+        self._name, self._engine, self._zero = name, engine, (zero := engine.optimizer)
         self._divides_weights = engine.zero_optimization_partition_weights()
         if self._divides_weights:
             masters: list[list[Tensor]] = [[] for _ in zero.optimizer.param_groups]
@@ -90,7 +91,7 @@ class EngineShard(Shard):
         patch(zero, "step", around(self._view.update))
 
     def parts(self) -> dict[str, Any]:
-        scheduler = self._engine.lr_scheduler
+        scheduler, config = self._engine.lr_scheduler, self._engine._config
         if scheduler is not None and not isinstance(scheduler, LRScheduler):
             scheduler = _OwnScheduler(scheduler)
         return {
@@ -98,6 +99,9 @@ class EngineShard(Shard):
             "optimizer": self._view,
             "scheduler": scheduler,
             "frozen": self._frozen or None,
+            "internals": Internals(
+                ["deepspeed"], {self._name: self._engine}, {f"{self._name}._config": config}
+            ),
         }
 
     def tensors(self) -> dict[str, Tensor]:

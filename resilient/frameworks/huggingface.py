@@ -27,7 +27,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
-from resilient.adapter import ConfigError, Fields, Loop, Replicated, around, patch
+from resilient.adapter import ConfigError, Fields, Internals, Loop, Replicated, around, patch
 from resilient.adapter.data import FrameworkLoader, Normalization, skip_first_draw
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
@@ -258,6 +258,9 @@ class HuggingFaceAdapter(TrainerCallback):
             "trainer": self._state,
             "sums": self._sums,
             NAME: script_attributes([trainer, *others], _PACKAGES, **_options_of(trainer)),
+            "internals": Internals(
+                _PACKAGES, {"trainer": trainer, **by_class(callbacks)}, skipped=["control"]
+            ),
         }
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler

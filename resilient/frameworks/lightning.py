@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader
 from resilient.adapter import (
     ConfigError,
     Fields,
+    Internals,
     Loop,
     OpenSection,
     Replicated,
@@ -293,6 +294,12 @@ class LightningAdapter:
                     fit_loop=fit,
                     epoch_loop=fit.epoch_loop,
                     precision=trainer.precision_plugin,
+                ),
+                "internals": Internals(
+                    _PACKAGES,
+                    {"trainer": trainer, **by_class(trainer.callbacks)},
+                    {"datamodule": trainer.datamodule, "strategy": trainer.strategy},
+                    skipped=["should_stop"],
                 ),
                 **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
                 **{f"scheduler{i}": its for i, its in enumerate(schedulers)},

@@ -41,6 +41,7 @@ from resilient.adapter import (
     Adapter,
     ConfigError,
     Fields,
+    Internals,
     Loop,
     Shard,
     around,
@@ -244,6 +245,7 @@ class TitanTraining:
         self._counters = _Counters(trainer)
         self._streams.begin(trainer.step)
         objects = _trained_objects(trainer) | {"counters": self._counters}
+        objects["internals"] = Internals(["torchtitan"], {"trainer": trainer})
         if loop.resizing_option:
             objects["data"] = AllPositions(self._streams)
         else:

@@ -566,6 +566,10 @@ class Attributes(AttributeWatch, Fields):
         self._has_committed |= is_commit
         return news
 
+    def looks_after(self, path: str, name: str) -> bool:
+        """Return whether an attribute of an owner has changed, and is restored or named for it."""
+        return (path, name) in self._changed
+
     def declared(self) -> set[str]:
         """Return the changed paths that are left out, because their class may restore them."""
         return {self.path_of(key) for key in self._declared if not self._has_returned(key)}

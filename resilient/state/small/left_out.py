@@ -6,7 +6,8 @@ Everything here only chooses messages. There are three kinds of such values:
   threads, of parameters and of DDP modules. One line names each of them when it changes.
 * **A `load_state_dict()` may restore them.** Only a restore shows whether it does.
 * **The next step may make them again,** as a script does that registers a hook when it first needs
-  it. Only the step after a restore shows whether it does. gradients.py has a similar case.
+  it. Only the step after a restore shows whether it does. gradients.py and internals.py have
+  similar cases.
 
 So the record of a rank lists the changed paths of the last two kinds, which are called *unsaved*.
 After a restore, one line names those that are still as the set-up has made them.
@@ -49,6 +50,7 @@ from resilient.state.objects.walk import (
     variables_of,
 )
 from resilient.state.small.gradients import CarriedGradients
+from resilient.state.small.internals import ASSIGNED, Assignments
 from resilient.state.small.optimizer_probe import OptimizerProbe
 from resilient.state.small.partial_loads import PartialLoads, PartSums
 from resilient.torch_private import ddp
@@ -84,6 +86,7 @@ class Unsaved(NamedTuple):
     loaded: tuple[str, ...] = ()
     remade: tuple[str, ...] = ()
     gradients: tuple[str, ...] = ()
+    assigned: tuple[tuple[str, str, int], ...] = ()
 
 
 class LeftOutValues:
@@ -104,6 +107,7 @@ class LeftOutValues:
         optimizers: Collection[ProtectedOptimizer],
     ) -> None:
         self._objects, self._kept = objects, kept
+        self._assignments = Assignments(kept, _LIBRARIES)
         restored = [owner for attributes in kept for owner in attributes.owners.values()]
         restored += [part for part in parts.values() if not issubclass(type(part), CODE)]
         restored += [part for optimizer in optimizers for part in optimizer.made_parts()]
@@ -143,6 +147,11 @@ class LeftOutValues:
 
     def close(self) -> None:
         self._gradients.close()
+        self._assignments.close()
+
+    def for_record(self) -> Unsaved:
+        """Return `unsaved` with the assignments until now, because a section may make some."""
+        return self.unsaved._replace(assigned=self._assignments.read())
 
     def commit(self) -> dict[str, str]:
         """Update `unsaved`. Return the reason for each path that the restore has lost."""
@@ -156,7 +165,8 @@ class LeftOutValues:
         lost, self._expected = self._expected - remade, set()
         paths = self._loaded(), remade, self._gradients.commit()
         self.unsaved = Unsaved(*(tuple(sorted(some)) for some in paths))
-        return dict.fromkeys(lost, NOT_REMADE)
+        unassigned = dict.fromkeys(self._assignments.take_lost(), ASSIGNED)
+        return dict.fromkeys(lost, NOT_REMADE) | unassigned
 
     def _loaded(self) -> set[str]:
         return self._declaring.changed().union(*(kept.declared() for kept in self._kept))
@@ -169,6 +179,7 @@ class LeftOutValues:
         """Return the reason for each path of a restored record that has not come back."""
         self.unsaved, self._expected = unsaved, set(unsaved.remade)
         self._gradients.expect(unsaved.gradients)
+        self._assignments.expect(unsaved.assigned)
         if unsaved.loaded:
             for watch in self._declaring, *self._kept:
                 watch.look()

@@ -602,7 +602,7 @@ class RankState:
         return RankRecord(
             generators, values, self._layout, self._differing, is_complete, earlier, 0,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
-            self._committed.digests, self._left_out.unsaved if self._left_out else Unsaved(),
+            self._committed.digests, self._left_out.for_record() if self._left_out else Unsaved(),
             self._left_out.part_sums() if self._left_out and is_complete else {},
         )  # fmt: skip
 

@@ -124,6 +124,8 @@ def with_loop(job) -> None:
                     model[6].weight.data[:, ::2] = 0  # the master weights are not pruned
                     frozen.weight.data.mul_(0.9)  # as with an average of the weights
                     model[4].scale.data.clamp_(max=0.9)
+                engine._config.gradient_clipping *= 0.9
+                probe.note(args.out, f"clipping {step}", engine.gradient_clipping())
                 probe.note(args.out, step, loss.item())
                 if step == args.stop_after:
                     job.stop()

@@ -20,6 +20,9 @@ def main(job=None) -> None:
         losses = make_step(model, optimizer, step)
         for param in model.parameters():
             param.data[..., ::8] = 0  # the master weights are not pruned
+        model.config.hidden_dropout *= 0.9
+        optimizer.config.clip_grad *= 0.5
+        probe.note(args.out, f"dropout {step}", model.config.hidden_dropout)
         probe.note(args.out, step, sum(losses))
         if job is not None:
             job.commit()

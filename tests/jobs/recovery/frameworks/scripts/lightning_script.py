@@ -66,6 +66,15 @@ class Rotating(script_parts.Stream):
 
 
 class Data(L.LightningDataModule):
+    num_batches = 0
+
+    def on_before_batch_transfer(self, batch, index):
+        if self.trainer.gradient_clip_val and self.trainer.training:  # a curriculum
+            self.num_batches += 1
+            scale = getattr(self.trainer.strategy, "scale", 1.0)
+            return batch[0] * scale * (1 + self.num_batches / 100), batch[1]
+        return batch
+
     def setup(self, stage: str) -> None:
         draw = torch.Generator().manual_seed(0)
         x = torch.randn(253, 8, generator=draw)
@@ -108,6 +117,7 @@ class Net(L.LightningModule):
         script_parts.pass_gate(ARGS, self.global_step)
         if self.trainer.gradient_clip_val and index == 4:
             self.trainer.gradient_clip_val *= 0.1
+            self.trainer.strategy.scale = 0.5
             self.trainer.fit_loop.max_epochs -= self.current_epoch == 0
         loss = self._loss(batch)
         self.log("loss", loss, on_step=True, on_epoch=True, sync_dist=True)
