@@ -81,6 +81,7 @@ from resilient.torch_private.tensors import (
     derived_attributes,
     forward_hooks,
     is_dtensor,
+    module_dicts,
     parameters_in,
     scripted_names,
     submodules,
@@ -715,6 +716,8 @@ class ModuleAttributes(Attributes):
         if id(owner) in self._taken or belongs_to(type(owner), ["torch._dynamo"]):
             return frozenset(vars(owner)) - {"training"}
         states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
+        if belongs_to(type(module_dicts(owner)[0]), ["deepspeed"]):
+            states = [*states, "_original_parameters"]  # ZeRO 3 keeps the table that it replaces
         return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
 
     def _find_all(self) -> dict[_Key, Any]:
