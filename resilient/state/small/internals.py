@@ -71,7 +71,8 @@ class Internals(Attributes):
         owners = {name: owner for name, owner in (restored or {}).items() if owner is not None}
         super().__init__(owners, frameworks)
         self.packages, self.skipped = frameworks, skipped
-        self.roots = lambda: {**owners, **watched}  # an attribute would count as protected
+        # The checks of the script would take the objects in an attribute for protected ones.
+        self.roots = {**owners, **watched}.items
         self._written: set[_Key] = set()
 
     @staticmethod
@@ -151,7 +152,7 @@ class Assignments:
         self._packages = (*_PACKAGES, *(name for one in given for name in one.packages))
         self._libraries = {*libraries, *self._packages}
         self._skipped = {name for one in given for name in one.skipped}
-        roots = [root for one in given for root in one.roots().items()]
+        roots = [root for one in given for root in one.roots()]
         self._owners = self._find_owners([*roots, *_unprotected.items()])
         paths = {id(owner): path for path, owner in self._owners.items()}
         self._keepers = {
