@@ -180,6 +180,7 @@ NO_PATCHES = {
     *("accelerate.py: accelerator.before_save", "web.py: paths['/metrics']"),
     *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
     *("steps.py: self._context.step", "steps.py: context.step"),
+    "internals.py: _listeners[id(owner)]",
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",
     # This notices a call that is refused. It leaves an object with a patch alone.
