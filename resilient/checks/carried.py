@@ -238,7 +238,7 @@ def _helpers_in(
         call = node if isinstance(node, ast.Call) else None
         target, method = (call.func, "__call__") if call else (node, "")
         if isinstance(target, ast.Attribute):
-            target, method = target.value, target.attr
+            method, target = target.attr, target.value
         if not isinstance(target, ast.Name) or (helper := values.get(target.id)) is None:
             continue
         passed = list(call.args) if call else []

@@ -158,8 +158,9 @@ class ScriptRun:
             return self._start_again()
         new = [self._launch(life.process) if life in dead else life for life in ranks]
         self._resume(new, [pages.get(life) for life in ranks])
-        # Only a restore finds out that an arena was written to, or that the replicas have differed.
-        if self._seen.source == "arena" or (self._seen.source == "live" and script.writer >= 0):
+        # Only a restore finds out that an arena was written to, that the replicas have differed,
+        # or that the code before the batches writes. The coordinator then plans again.
+        for _ in range(2):
             self._wait(lambda: _have_left(new), "the restore")
             failures = [failure for life in new if (failure := life.last(ev.WorkerFailed))]
             if any(failure.error.type_name.endswith("CheckpointMissing") for failure in failures):

@@ -74,7 +74,7 @@ class CarriedGradients:
         """
         self._judge(None)
         self._num_commits += 1
-        found = set()
+        found: set[str] = set()
         for params in self._groups.values():
             has_gradient = map(is_not, map(attrgetter("grad"), params.values()), repeat(None))
             for path, param in (rest := compress(params.items(), has_gradient)):

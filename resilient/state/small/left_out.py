@@ -164,7 +164,8 @@ class LeftOutValues:
         remade.update(*(kept.remade() for kept in self._kept))
         lost, self._expected = self._expected - remade, set()
         paths = self._loaded(), remade, self._gradients.commit()
-        self.unsaved = Unsaved(*(tuple(sorted(some)) for some in paths))
+        loaded, made, gradients = (tuple(sorted(some)) for some in paths)
+        self.unsaved = Unsaved(loaded, made, gradients)
         unassigned = dict.fromkeys(self._assignments.take_lost(), ASSIGNED)
         return dict.fromkeys(lost, NOT_REMADE) | unassigned
 
