@@ -37,6 +37,7 @@ as they are. A missing name costs time, a line or a new process."""
 
 _OWN = ("resilient", "resilient_run")
 _PLATFORM = frozenset({*_OWN, "torch", *sys.stdlib_module_names})  # see setup/switches.py
+_UNWATCHED = (*_OWN, "sys", "ssl", "tempfile", "warnings")  # their settings enter no computation
 _IMPORTERS = (*_OWN, "importlib", "hydra")  # they import what their caller names
 _IMPORT_NAME, _STORE_ATTR = dis.opmap["IMPORT_NAME"], dis.opmap["STORE_ATTR"]
 
@@ -144,9 +145,8 @@ class Packages:
         return places
 
     def _is_of_library(self, value: Any) -> bool:
-        # setup/switches.py sets back what matters in `sys`.
-        is_owner = issubclass(type(value), (ModuleType, type)) and value is not sys
-        return is_owner and not self.has(value) and _package_of(value) not in _OWN
+        is_owner = issubclass(type(value), (ModuleType, type))
+        return is_owner and not self.has(value) and _package_of(value) not in _UNWATCHED
 
     def note_import(self, name: str, frame: FrameType) -> bool:
         """Return whether the import that has led to this frame may load a part of the script."""

@@ -22,7 +22,7 @@ import linecache
 import re
 import traceback
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from types import FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
 from typing import Any
@@ -60,10 +60,14 @@ _FOR_LATE_OBJECTS = "Create it before job.protect(), and pass it to this call"
 
 
 class CarriedVariables:
-    """Looks at the loops of the script between its first two steps."""
+    """Looks at the loops of the script between its first two steps.
 
-    def __init__(self, protected: Iterable[Any]) -> None:
-        self._protected = list(protected)
+    Args:
+        is_restored: returns whether a value shares its memory with a protected tensor.
+    """
+
+    def __init__(self, protected: Iterable[Any], is_restored: Callable[[Any], bool]) -> None:
+        self._protected, self._is_restored = list(protected), is_restored
         self._parse = functools.cache(ast.parse)
         self._ids: set[int] = set()  # of the protected objects and their parts
         self._marks: dict[tuple[int, str], Any] = {}  # by the line of the loop, and the variable
@@ -215,7 +219,7 @@ class CarriedVariables:
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""
         is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
-        return is_own and id(value) not in self._ids
+        return is_own and id(value) not in self._ids and not self._is_restored(value)
 
     def _lines(self) -> list[str]:
         """Return one line for each finding."""

@@ -242,7 +242,7 @@ def updated_in(node: ast.AST, tested: frozenset[str] = frozenset()) -> Iterator[
     """Yield the source of each place whose next value depends on its last one.
 
     Examples are `self.count += 1`, `losses.append(x)` and `if x < best: best = x`. The filling of
-    a cache and the reading of a clock are no such changes.
+    a cache and the reading of a clock are no such changes, and neither is a sum that begins anew.
 
     Args:
         tested: the expressions whose size the conditions around this node compare.
@@ -259,8 +259,14 @@ def updated_in(node: ast.AST, tested: frozenset[str] = frozenset()) -> Iterator[
             yield ast.unparse(node.target)
         else:
             yield from _assigned_in(node) & (tested | _places_in(node.value))
+    fresh: set[str] = set()
     for child in ast.iter_child_nodes(node):
-        yield from () if isinstance(child, _FUNCTIONS) else updated_in(child, tested)
+        found = () if isinstance(child, _FUNCTIONS) else updated_in(child, tested)
+        yield from (text for text in found if fresh.isdisjoint(_places_in(ast.parse(text))))
+        if isinstance(child, ast.Assign):
+            fresh |= _assigned_in(child)
+        elif isinstance(child, ast.Expr) and (text := ast.unparse(child)).endswith(".clear()"):
+            fresh.add(text.removesuffix(".clear()"))
 
 
 def _assigned_in(node: ast.Assign) -> set[str]:

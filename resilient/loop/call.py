@@ -332,7 +332,8 @@ class TrainCall:
         if self.loop_changes is not None:
             watched = self.first_values.watched_ids() if self.first_values else ()
             self.loop_changes.begin(objects, watched)
-        self._checks = ScriptChecks(objects, self.generation_context, steps)
+        is_restored = context.protected.rank_state.is_restored_tensor
+        self._checks = ScriptChecks(objects, self.generation_context, steps, is_restored)
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)

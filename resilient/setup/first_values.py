@@ -106,7 +106,8 @@ class FirstValues:
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         self._is_used = self.has_set_back = self.is_unsure = False
         self._packages = Packages()
-        self._switches = [*switches.of_process(), switches.of_libraries(self._packages)]
+        self._libraries = switches.of_libraries(self._packages)
+        self._switches = [*switches.of_process(), self._libraries]
         self._script = HolderTable(self._packages, OF_PYTHON, reads_weights=True)
         self._script.add(self._packages.roots(function, arguments))
         self._handlers = _log_handlers()
@@ -264,12 +265,14 @@ class FirstValues:
         self._import_patch.close()  # the imports within this one must not need a deeper stack
         try:
             before = self._read(with_script=may_be_script)
+            in_libraries = {self._libraries: self._libraries.read()} if may_be_script else {}
             try:
                 return load(name, *args)
             finally:
                 self._keep_changes(before)
                 if may_be_script:
                     self._script.add(self._packages.modules())
+                    self._keep_changes(in_libraries)  # the new functions may name further places
         finally:
             self._watch_imports()
 

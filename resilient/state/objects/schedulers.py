@@ -21,7 +21,7 @@ from resilient.state.fingerprint import digest_of, with_checksums
 from resilient.state.manifest import MadeAs
 from resilient.state.objects.protectable import Protectable
 from resilient.state.objects.values import fill, parts_of
-from resilient.state.objects.walk import ATOMS, elements_of
+from resilient.state.objects.walk import elements_of, is_constant
 
 _FILLED = (list, dict, set, deque, numpy.ndarray, Tensor)
 
@@ -77,10 +77,12 @@ class ProtectedScheduler(Protectable):
 
 def _visit(path: str, value: Any, state: Any, choose: Callable[[str, Any, Any], Any]) -> Any:
     """Replace each part of a value that its state has too by `choose`, the deepest ones first."""
-    if not ATOMS.issuperset(map(type, elements_of(state))):
+    elements = elements_of(state)
+    one_of_each_type = dict(zip(map(type, elements), elements, strict=True)).values()
+    if not all(map(is_constant, one_of_each_type)):
         parts = parts_of(value)
         for key, saved in parts_of(state).items():
-            if type(saved) in ATOMS or key not in parts:
+            if is_constant(saved) or key not in parts:
                 continue
             if (new := _visit(f"{path}.{key}", parts[key], saved, choose)) is parts[key]:
                 continue

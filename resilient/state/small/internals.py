@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, ref
 
 from torch import Tensor, nn
 from torch.compiler import is_dynamo_compiling
@@ -29,6 +29,7 @@ from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.marks import is_same
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import (
+    CODE,
     COPIED,
     FRAMEWORKS,
     PROTECTED,
@@ -166,7 +167,7 @@ class Assignments:
             for path, owner in self._owners.items()
             for name, value in attributes_of(owner).items()
         }
-        self._replaced: dict[_Key, Any] = {}  # the value before the first assignment
+        self._replaced: dict[_Key, Callable[[], Any]] = {}  # before the first assignment
         self._expected: dict[_Key, int] = {}  # the digests that the restore has not brought back
         for path, owner in self._owners.items():
             _listeners[id(owner)] = functools.partial(self._note, path)
@@ -197,7 +198,7 @@ class Assignments:
     def _note(self, path: str, name: str, module: str) -> None:
         is_of_script = module.partition(".")[0] not in self._libraries
         if is_of_script and (path, name) not in self._replaced and name not in self._skipped:
-            self._replaced[path, name] = self._value_of((path, name))
+            self._replaced[path, name] = _loose(self._value_of((path, name)))
 
     def _value_of(self, key: _Key) -> Any:
         with suppress(Exception):  # a property may raise anything
@@ -210,7 +211,7 @@ class Assignments:
         for (path, name), first in self._replaced.copy().items():
             if path not in self._keepers or not self._keepers[path](name):
                 value = self._value_of((path, name))
-                if not is_same(first, value) and not isinstance(value, (Dataset, DataLoader)):
+                if not is_same(first(), value) and not isinstance(value, (Dataset, DataLoader)):
                     found[path, name] = _digest_of(value)
         return tuple((*key, digest) for key, digest in (found | self._expected).items())
 
@@ -251,6 +252,17 @@ def _watch_class(kind: Any) -> None:
 
     with suppress(TypeError):  # a class of a C extension cannot be changed
         patch(kind, "__setattr__", lambda _: assign)
+
+
+def _loose(value: Any) -> Callable[[], Any]:
+    """Return a function that returns a value, or a new object if the script may have freed it."""
+    if _is_small(value) or issubclass(type(value), (*CODE, nn.Parameter)):
+        return lambda: value
+    try:
+        weak = ref(value)
+    except TypeError:
+        return object
+    return lambda: object() if (found := weak()) is None else found
 
 
 def _is_collection(value: Any) -> bool:

@@ -28,8 +28,8 @@ from resilient.state.objects.walk import (
     parts_in,
 )
 
-MAX_PARTS, MAX_ARRAY_BYTES = 128, 1 << 12
-"""The limits for one attribute, and for each array in it."""
+MAX_PARTS, MAX_ARRAY_BYTES = 512, 1 << 12
+"""The number of parts that the attributes of one object share, and the limit for each array."""
 
 PartSums = dict[str, tuple[str, int]]
 """The name of the type and a checksum of each part, by path."""
@@ -40,6 +40,10 @@ class PartialLoads:
 
     def __init__(self, owners: Mapping[str, Any], classifier: Classifier) -> None:
         self._owners, self._classifier = owners, classifier
+        self._limits = {
+            name: MAX_PARTS // max(4, sum(not is_constant(v) for v in attributes_of(one).values()))
+            for name, one in owners.items()
+        }
         self._first = self._read(None)
 
     def changes(self, attributes: Iterable[str]) -> PartSums:
@@ -61,11 +65,11 @@ class PartialLoads:
 
     def _read(self, wanted: set[str] | None) -> PartSums:
         return {
-            path: (kind, zlib.crc32(content))
+            path.encode(errors="backslashreplace").decode(): (kind, zlib.crc32(content))
             for name, owner in self._owners.items()
             for key, value in attributes_of(owner).items()
             if wanted is None or f"{name}.{key}" in wanted
-            for path, kind, content in self._contents(f"{name}.{key}", value, MAX_PARTS)
+            for path, kind, content in self._contents(f"{name}.{key}", value, self._limits[name])
         }
 
     def _contents(self, path: str, value: Any, limit: int) -> Iterator[tuple[str, str, bytes]]:

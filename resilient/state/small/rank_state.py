@@ -374,6 +374,10 @@ class RankState:
         if self._left_out is not None:
             self._left_out.follow_modules()
 
+    def is_restored_tensor(self, value: Any) -> bool:
+        """Return whether a value is a protected tensor, or shares the storage of one."""
+        return issubclass(type(value), Tensor) and self._classifier.is_foreign(value)
+
     def _set_protected(self, others: Iterable[Any]) -> None:
         parts = [part for module in self._modules for part in module.modules()]
         self._classifier.set_protected([*others, *parts])

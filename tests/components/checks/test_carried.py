@@ -253,6 +253,9 @@ class Masks:
         if self.mask is None:
             self.mask = sizes[1] = 1.0
         self.read_s += time.time()
+        self.sums = [0]
+        for size in sizes:
+            self.sums[0] += size
         return self.mask
 
 
@@ -266,8 +269,11 @@ def with_late_helpers(job, loader, protect, step, model, groups):
     stopping, kept, masks, sizes = EarlyStopping(), EarlyStopping(), Masks(), {}
     options, lowest = {"noise": 1.0}, math.inf
 
+    row = model.module.weight.data[0]
+
     def remember(loss):
         nonlocal lowest
+        row[0] *= 2
         if loss < lowest:
             lowest = loss
             LOSSES.append(loss)

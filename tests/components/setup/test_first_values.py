@@ -411,7 +411,10 @@ def test_a_collector_stays_and_is_named_once(start: Start, capfd: pytest.Capture
 
 def test_what_an_import_has_changed_stays(start: Start, tmp_path: Path) -> None:
     (tmp_path / "site-packages/case_library.py").write_text(LIBRARY)
-    (tmp_path / "case_models.py").write_text("import case_script; case_script.NETS['b'] = size = 8")
+    (tmp_path / "case_models.py").write_text(
+        "import case_script, case_library; case_script.NETS['b'] = size = 8\n"
+        "def unused(): case_library._size = 1"
+    )
     process = start(
         "NETS = {'a': 1}",
         "import case_library, case_models; case_models.size //= 2\n"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import types
+import weakref
 
 import pytest
 import torch
@@ -70,6 +71,14 @@ def test_small_values_return_and_a_late_set_up_stays():
     new.state.detach(resets=False)
     assert (new.data._limit, new.data.size, new.data.inner.level, new.data.length) == (2, 3, 4, 5)
     assert not old.notes and not new.notes
+
+
+def test_the_script_can_free_what_it_replaces():
+    call = Call(set_up)
+    samples, call.data.samples = weakref.ref(call.data.samples), None
+    is_freed = samples() is None
+    call.state.detach(resets=False)
+    assert is_freed
 
 
 def test_an_assignment_breaks_no_compiled_graph():

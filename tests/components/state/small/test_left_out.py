@@ -231,6 +231,7 @@ PARTS = {
 def test_a_restore_names_only_the_part_of_an_attribute_that_is_not_loaded(part):
     old, new = (Call(lambda call: {"keeper": Partial()}) for _ in range(2))
     old.keeper.parts.update(saved=1, loss=torch.ones(()))
+    old.keeper.parts["\udc80"] = new.keeper.parts["\udc80"] = 1  # as from `os.listdir`
     PARTS[part](old.keeper.parts)
     new.take_over(old)
     assert not old.notes and new.named == [f"keeper.parts.{part}"]
