@@ -46,6 +46,9 @@ HARD_SCRIPTS = [
     SIMPLE._replace(holder="private module attribute", kind="numpy float32", means="rebinding"),
     SIMPLE._replace(holder="object attribute", change="middle", fault="kill all"),
     SIMPLE._replace(holder="object attribute", size=4, place="section", fault_step=5),
+    SIMPLE._replace(
+        holder="forgotten attribute", size=4, place="job.every", fault_step=5, moment="step begins"
+    ),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
 

@@ -80,6 +80,8 @@ def judge(script: Script, seen: Observation, output: str) -> Verdict:
     lines = [line for line in output.splitlines() if line.startswith("resilient: ")]
     # The line about an interrupted section names the code that writes, and not its values.
     names = (NAME, "interrupted the code") if _is_in_section(script) else (NAME,)
+    if script.holder == "deep attribute":  # an attribute is left out with all that is in it
+        names = (*names, "keeper.a ")
     if _may_be_behind(script):  # no other rank can know what this one has written
         names = (*names, f"rank {script.writer} did not run the rest of this step")
     if seen.error is not None:

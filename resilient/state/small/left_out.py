@@ -169,6 +169,13 @@ class LeftOutValues:
         unassigned = dict.fromkeys(self._assignments.take_lost(), ASSIGNED)
         return dict.fromkeys(lost, NOT_REMADE) | unassigned
 
+    def end_section(self) -> None:
+        """Add the changes of a section to `unsaved`, because they belong to the committed step."""
+        remade = _differing(self._hooks.first, self._hooks.read())
+        remade.update(self.unsaved.remade, *(kept.remade() for kept in self._kept))
+        loaded = tuple(sorted(self._loaded()))
+        self.unsaved = self.unsaved._replace(loaded=loaded, remade=tuple(sorted(remade)))
+
     def _loaded(self) -> set[str]:
         return self._declaring.changed().union(*(kept.declared() for kept in self._kept))
 

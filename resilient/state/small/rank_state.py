@@ -538,6 +538,9 @@ class RankState:
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
         values, large = self._read()
+        if self._left_out is not None:
+            self._left_out.end_section()
+        self._name_left_out(is_commit=False)
         record = replace(self._record(values, True), num_sections=self.num_sections + 1)
         return self._for_snapshot(_encoder.encode(record), large)
 
