@@ -86,9 +86,10 @@ class WriteWatch:
     def __contains__(self, name: str) -> bool:
         return name in self._places
 
-    def place_of(self, name: str, local: Tensor) -> tuple[int, int] | None:
+    def place_of(self, name: str, tensor: Tensor) -> tuple[int, int] | None:
         """Return the start and the end of a checksum in `on_devices`, if a new watch would read
         this tensor in the same way as this watch has read its namesake."""
+        local = local_of(tensor)
         place, form = self._places.get(name), (local.dtype, local.shape, *_way_of(local))
         return place[-2:] if place and place[:5] == (*form, local.device) else None
 

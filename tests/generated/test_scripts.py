@@ -37,6 +37,7 @@ SIMPLE = Script(
 )  # fmt: skip
 EVALUATION = SIMPLE._replace(is_undone=True, fault_step=5)
 HARD_SCRIPTS = [
+    SIMPLE._replace(fault_step=5),
     EVALUATION._replace(layout="DDP"),
     EVALUATION._replace(fault="new start", fault_step=6, checkpoint_every=5),
     EVALUATION._replace(layout="FSDP2", means="kept NumPy", fault="kill all"),

@@ -371,6 +371,8 @@ class Arena:
                         places[name] = size + place[0], size + place[1]
                 pieces.append(piece)
                 size += len(piece)
+        if unchecked := tensors.keys() - places.keys():
+            raise CheckpointError(f"{min(unchecked)} has no checksum")
         if device not in self._sums or len(self._sums[device].data) != size:
             self._sums[device] = self._new_bytes(device, size)
         data, block = self._sums[device]
