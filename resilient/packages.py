@@ -39,6 +39,11 @@ _OWN = ("resilient", "resilient_run")
 _PLATFORM = frozenset({*_OWN, "torch", *sys.stdlib_module_names})  # see setup/switches.py
 _UNWATCHED = (*_OWN, "sys", "ssl", "tempfile", "warnings")  # their settings enter no computation
 _IMPORTERS = (*_OWN, "importlib", "hydra")  # they import what their caller names
+_WRAPPERS = {
+    FunctionType: "__wrapped__", functools.partial: "func", functools.partialmethod: "func",
+    staticmethod: "__func__", classmethod: "__func__", property: "fget",
+}  # fmt: skip
+_MAX_WRAPPERS = 20
 _IMPORT_NAME, _STORE_ATTR = dis.opmap["IMPORT_NAME"], dis.opmap["STORE_ATTR"]
 
 
@@ -66,9 +71,16 @@ class Packages:
         """Return whether a module, a class or a function that the script uses belongs to it."""
         return self._may_have(_package_of(code))
 
-    def uses(self, code: Any) -> bool:
-        """Return whether some code is in a package that a search has found in the script."""
-        return _package_of(code) in self._used
+    def code_behind(self, value: Any) -> Any:
+        """Return the function or the class of the script that a value is or wraps, or None."""
+        for _ in range(_MAX_WRAPPERS):
+            kind = type(value)
+            if kind in (FunctionType, type) and _package_of(value) in self._used:
+                return value
+            if kind not in _WRAPPERS:
+                break
+            value = getattr(value, _WRAPPERS[kind], None)
+        return None
 
     def owns(self, code: Any) -> bool:
         """Return whether code is in the package of the train function, or beside the script."""
@@ -203,10 +215,18 @@ def _names_in(code: CodeType) -> _CodeNames:
 
 
 @functools.cache
-def _dotted_names_in(code: CodeType) -> frozenset[tuple[str, str]]:
-    """Return the two names of each expression such as `owner.attribute`."""
-    named = (op for op in dis.get_instructions(code) if op.opname.startswith(("LOAD", "STORE")))
-    pairs = ((a.argval, b.argval) for a, b in pairwise(named) if b.opname.endswith("_ATTR"))
-    # Since Python 3.13, one instruction can load two variables.
-    own = frozenset((a[-1] if type(a) is tuple and a else a, b) for a, b in pairs)
+def _dotted_names_in(code: CodeType) -> frozenset[tuple[Any, str]]:
+    """Return the two names of each expression such as `owner.attribute`.
+
+    After `import library.owner as short`, the expression `short.attribute` has the same names.
+    """
+    kinds, pairs, meanings = ("LOAD", "STORE", "IMPORT"), set(), {}
+    for one, other in pairwise(i for i in dis.get_instructions(code) if i.opname.startswith(kinds)):
+        # Since Python 3.13, one instruction can name two variables.
+        name = one.argval[-1] if type(one.argval) is tuple and one.argval else one.argval
+        if other.opname.endswith("_ATTR"):
+            pairs.add((name, other.argval))
+        elif other.opname.startswith("STORE"):
+            meanings[other.argval[0] if type(other.argval) is tuple else other.argval] = name
+    own = frozenset(pairs).union((meanings.get(name, name), key) for name, key in pairs)
     return own.union(*(_dotted_names_in(c) for c in code.co_consts if type(c) is CodeType))

@@ -45,7 +45,7 @@ from resilient.checks.loop_source import (
 )
 from resilient.imports import is_script_module
 from resilient.protocol.check_records import LOST_TENSORS
-from resilient.state.objects.marks import glance_at, has_tensors, ids_in, module_parts
+from resilient.state.objects.marks import MAX_COMPARED, glance_at, has_tensors, ids_in, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
 from resilient.state.objects.walk import attributes_of, variables_of
@@ -177,7 +177,9 @@ class CarriedVariables:
 
     def _is_written(self, name: str, value: Any, loop: Loop) -> bool:
         """Return whether the source changes an object, and not only a protected part of it."""
-        parts = value if type(value) is dict else attributes_of(value)
+        parts: dict[Any, Any] = value if type(value) is dict else attributes_of(value)
+        if type(value) in (list, tuple):
+            parts = dict(enumerate(value[:MAX_COMPARED]))
         return any(
             id(parts[key]) not in self._ids if key in parts else key is None or parts is not value
             for key in written_parts(name, loop)

@@ -16,7 +16,6 @@ import operator
 import os
 import sys
 from collections.abc import Callable
-from types import FunctionType
 from typing import Any
 
 import torch
@@ -71,10 +70,10 @@ def of_libraries(packages: Packages) -> Holder:
     def read() -> Content:
         places = {id(owner): (owner, set[str]()) for owner in usual} | packages.library_places()
         return {
-            f"{owner.__name__}.{name}": value
+            f"{owner.__name__}.{name}": value if code is None else code
             for owner, assigned in places.values()
             for name, value in list(namespace_of(owner).items())
-            if name in assigned or (type(value) in (FunctionType, type) and packages.uses(value))
+            if (code := packages.code_behind(value)) is not None or name in assigned
         }
 
     return Holder("", read, None)

@@ -165,6 +165,7 @@ def test_a_state_that_is_not_protected_is_named(capfd):
 def careful(job, loader, protect, step, model, groups):
     stats, meter = resilient.State(total=0.0, losses=[]), Meter()
     losses, loss, began_s = stats.losses, None, time.time()
+    lists = [losses]
     protect(stats=stats, meter=meter)
     for epoch in job.epochs(2):
         rate, stats.total = 0.1 / (1 + epoch), 0.0
@@ -175,6 +176,7 @@ def careful(job, loader, protect, step, model, groups):
             parts.append(loss := step(x))
             stats.total += sum(part for part in parts)
             losses.append(loss)
+            lists[0].append(loss)
             meter.add_value(LAZY is None)
             if job.rank == 0:
                 text = f"{time.time() - began_s}"

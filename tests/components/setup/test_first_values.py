@@ -196,9 +196,9 @@ STUCK = {  # the path that is named, the preamble and the train function
     "numbers": ("numbers = (number for number in range(9)); next(numbers)", "next(numbers)"),
     "net": ("net = torch.nn.Linear(1, 1)", "net.register_forward_hook(print)"),
     "case_library.size": ("import case_library", "case_library.size //= 2"),
-    "case_library._size": ("import case_library as lib", "lib._size //= 2"),
+    "case_library._size": ("import case_library", "import case_library as lib; lib._size //= 2"),
     "Layer.forward": (
-        "def patch(kind): kind.forward = lambda self: 2",
+        "def patch(kind): kind.forward = torch.no_grad()(lambda self: 2)",
         "import case_library; patch(case_library.Layer)",
     ),
     "": (  # the library's own cache only has the name of an attribute of the script
