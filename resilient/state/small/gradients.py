@@ -5,9 +5,9 @@ next step shows whether a script does. So the smallest gradients serve as *witne
 optimizer, and some for the parameters without an optimizer. A witness is carried if no backward
 pass finds it cleared before its optimizer steps.
 
-In the first steps of a call, all gradients are witnesses, so the line comes early. After a restore,
-each witness that had a content is filled with -0.0. Adding to this number changes no bit, and a
-decay keeps it, while `zero_()` does not.
+In the first steps of a call, all gradients of the optimizers are witnesses, so the line comes
+early. After a restore, each witness that had a content is filled with -0.0. Adding to this number
+changes no bit, and a decay keeps it, while `zero_()` does not.
 """
 
 from __future__ import annotations
@@ -88,7 +88,9 @@ class CarriedGradients:
                 break
         self._last = found
         if self._num_commits <= _NUM_WATCHED_STEPS:
-            items = (item for params in self._groups.values() for item in params.items())
+            # Without an optimizer, a gradient is seldom used. So only a restore names its loss.
+            stepped = (params for key, params in self._groups.items() if key is not None)
+            items = (item for params in stepped for item in params.items())
             self._watch({path: param for path, param in items if param.grad is not None})
         return found
 

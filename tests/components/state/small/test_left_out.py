@@ -277,6 +277,18 @@ def test_carried_gradients_are_named_early_and_in_the_step_that_misses_them(habi
     assert torch.autograd.backward is backward
 
 
+def test_a_gradient_without_an_optimizer_is_named_only_after_a_restore():
+    old, new = (Call(lambda call: {"head": nn.Linear(1, 1, bias=False)}) for _ in range(2))
+    for step in 1, 2, 3, 4:
+        old.head.weight.sum().backward()
+        old.state.commit(step)
+    new.take_over(old)
+    new.head.weight.sum().backward()
+    new.state.commit(6)
+    new.state.detach(resets=False)
+    assert not old.notes and new.named == ["head.weight.grad"]
+
+
 @pytest.mark.parametrize("is_carried", [False, True])
 def test_a_larger_gradient_is_named_if_only_the_step_after_a_fault_needs_it(is_carried):
     old, new = Call(), Call()
