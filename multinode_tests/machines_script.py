@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import ctypes
-import io
 import itertools
 import os
 import signal
@@ -48,7 +47,7 @@ if ARGS.layout == "ddp":  # many scripts do this, and the worker of a standby no
 BATCH_SIZE, WIDTH = 4, 128
 INPUTS = torch.randn(2 * BATCH_SIZE * ARGS.steps, WIDTH, generator=torch.Generator().manual_seed(0))
 SAMPLES = TensorDataset(INPUTS, torch.arange(len(INPUTS)))
-OPEN_FILE = io.BytesIO()  # only a new process opens it again
+OPEN_FILE = os.open(os.devnull, os.O_RDONLY)  # only the kernel knows its state
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -87,10 +86,10 @@ def use_device() -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         case "kill-local-rank-1" if os.environ["LOCAL_RANK"] == "1":
             os.kill(os.getpid(), signal.SIGKILL)
-        case "close-file":
+        case "break-file":
             device.write_text("")
-            OPEN_FILE.close()
-    OPEN_FILE.read()
+            os.dup2(os.open(os.devnull, os.O_WRONLY), OPEN_FILE)
+    os.read(OPEN_FILE, 1)
 
 
 def log(step: int, job: resilient.Job) -> None:

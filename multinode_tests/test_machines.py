@@ -261,7 +261,7 @@ def error_of_an_old_process(cluster: Cluster) -> None:
     """It would pass on the standby node, too. But the rank stays, and no step is lost."""
     host, job = cluster.settle(), cluster.job
     num_committed = cluster.wait_at_gate()
-    cluster.set_device(host, "close-file")
+    cluster.set_device(host, "break-file")
     job.wait_progress(3)
     assert cluster.leader().said("whether an old process is to blame"), job.seen()
     assert host in cluster.training and cluster.first_step == num_committed, job.seen()

@@ -225,8 +225,10 @@ BUILDS = {
         slow("in backward", True),
     ],
 )
-def test_interrupted_and_entered_again(name, where, reuse):
+def test_interrupted_and_entered_again(name, where, reuse, monkeypatch):
     """Three steps, an interruption somewhere in the fourth, four more: as if nothing had been."""
+    # A restore overwrites its witnesses in any case, and a real model has further gradients.
+    monkeypatch.setattr("resilient.state.small.gradients._MAX_FURTHER", 0)
     build = BUILDS[name]
     torch.manual_seed(5)
     unbroken = Run(Protected(), build).train(8)
