@@ -228,7 +228,8 @@ class ProtectedOptimizer(Protectable):
         groups += map(_copy_of, self.first_groups[len(groups) :])
         for group, first in zip(groups, self.first_groups, strict=True):
             group["params"][:] = first["params"]
-            group.update(first | group)  # the code that deletes a key may run again
+            for key, value in first.items():  # the code that deletes a key may run again
+                group.setdefault(key, value)
 
     def tensors(self) -> Tensors:
         """Return the tensors to which the last `state_dict` refers, by names such as
