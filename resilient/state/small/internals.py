@@ -137,7 +137,7 @@ class Internals(Attributes):
 _unprotected: WeakValueDictionary[str, Any] = WeakValueDictionary()  # see `Internals.watch`
 
 _listeners: dict[int, Callable[[str, str], None]] = {}
-"""By the id of a watched object, the function that gets an attribute and the assigning module."""
+"""The function that gets an attribute and the assigning module, by the id of a watched object."""
 
 
 class Assignments:
