@@ -130,26 +130,11 @@ class Sections:
             )
 
     def name_ranks_behind(self) -> None:
-        """Say which ranks skip the end of the restored step. Collective, after the restore.
-
-        The leader knows this only of a rank that has reported an error. It cannot tell why a rank
-        was killed, but the kernel may kill it in the same code each time, for lack of memory.
-        """
+        """Say which ranks skip the end of the restored step. Collective, after the restore."""
         generation_context = self._generation_context
         point = generation_context.resume_point
-        if point.kind is not ResumeKind.MEMORY or not generation_context.has_peers:
-            return
-        was_behind = self._context.protected.rank_state.was_behind
-        answers = gather_words([int(was_behind)], dist.group.WORLD)
-        behind = [rank for rank, answer in enumerate(answers) if answer == [1]]
-        if generation_context.rank == 0 and behind:
-            others = f" and {len(behind) - 1} more" if behind[1:] else ""
-            say(
-                f"the fault came after the backward pass of step {point.step - 1}, so rank "
-                f"{behind[0]}{others} did not run the rest of this step. It has the parameters and "
-                "the optimizer state of another rank, which lack what it alone wrote to them in "
-                "this step. If such code must run, pass it to job.every()"
-            )
+        if point.kind is ResumeKind.MEMORY and generation_context.has_peers:
+            self._context.protected.rank_state.name_ranks_behind(dist.group.WORLD)
 
     def _ended_in_section(self, page: Page) -> bool:
         """Return whether the process died in a section that does not run again."""

@@ -36,6 +36,7 @@ SIMPLE = Script(
     others_go_on=False, checkpoint_every=1, is_copy_late=True,
 )  # fmt: skip
 EVALUATION = SIMPLE._replace(is_undone=True, fault_step=5)
+ONE_WRITER = SIMPLE._replace(layout="DDP", kind="int", size=1, means="rebinding", writer=1)
 HARD_SCRIPTS = [
     SIMPLE._replace(fault_step=5),
     EVALUATION._replace(layout="DDP"),
@@ -49,6 +50,10 @@ HARD_SCRIPTS = [
     SIMPLE._replace(holder="object attribute", size=4, place="section", fault_step=5),
     SIMPLE._replace(
         holder="forgotten attribute", size=4, place="job.every", fault_step=5, moment="step begins"
+    ),
+    ONE_WRITER._replace(holder="optimizer state"),
+    ONE_WRITER._replace(
+        holder="list", place="after optimizer", fault="exception", fault_step=5, others_go_on=True
     ),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from tests.generated.grammar import NAME, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
+from tests.generated.grammar import NAME, NUM_STEPS, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
 
 if TYPE_CHECKING:
     from tests.generated.agent import Observation
@@ -33,8 +33,8 @@ def _is_in_section(script: Script) -> bool:
 
 
 def _may_be_behind(script: Script) -> bool:
-    """Return whether the only rank that writes may fail in a step that the other one completes."""
-    return script.writer == script.victim and script.others_go_on and "DDP" in script.layout
+    """Return whether only one rank writes, and a rank may fail in a step that counts."""
+    return script.writer >= 0 and script.others_go_on and "DDP" in script.layout
 
 
 EXCUSES: dict[str, Callable[[Script], bool]] = {
@@ -42,7 +42,7 @@ EXCUSES: dict[str, Callable[[Script], bool]] = {
     "no protected object has the value": lambda s: s.holder in _OUTSIDE,
     "a state_dict() decides what is restored": lambda s: s.holder == "forgotten attribute",
     "an interrupted section does not run again": _is_in_section,
-    "a failed rank loses what it alone has written in a step that counts": _may_be_behind,
+    "a failed rank takes the end of a step that counts from another one": _may_be_behind,
     "a module copies only small attributes": lambda s: (
         s.holder in _IN_MODULE and (s.is_large or (s.kind == "list of lists" and s.size > 2048))
     ),
@@ -82,8 +82,9 @@ def judge(script: Script, seen: Observation, output: str) -> Verdict:
     names = (NAME, "interrupted the code") if _is_in_section(script) else (NAME,)
     if script.holder == "deep attribute":  # an attribute is left out with all that is in it
         names = (*names, "keeper.a ")
-    if _may_be_behind(script):  # no other rank can know what this one has written
-        names = (*names, f"rank {script.writer} did not run the rest of this step")
+    if _may_be_behind(script):  # nobody knows what it has written in this step, but only in this
+        steps = range(script.first_step, NUM_STEPS, script.period or NUM_STEPS)
+        names += tuple(f"step {step}, so rank {script.victim} did not run" for step in steps)
     if seen.error is not None:
         last_line = seen.error.text.strip().rpartition("\n")[2]
         if not seen.error.type_name.endswith("ConfigError") or seen.is_error_late:

@@ -292,9 +292,12 @@ class LiveState:
         names = {*self.registry.schedulers, *self.registry.declared} if self.registry else set()
         objects = [metadata.objects[name] for name in sorted(names)]
         large |= {key: copy for key, copy in snapshot.others.items() if object_of(key) in names}
-        values = encode(
-            [metadata.fields, groups, objects, sorted(undivided_values(metadata).items())]
-        )
+        # A rank that only looks at `optimizer.state[parameter]` gets an empty dict there.
+        states = [
+            item for _, saved in optimizers for item in sorted(saved.state.items()) if item[1]
+        ]
+        states += sorted(undivided_values(metadata).items())
+        values = encode([metadata.fields, groups, objects, states])
         value = digest_of(state.watch.digest() + WriteWatch(large).digest() + values)
         record = with_digest(metadata.record, snapshot.step, value)
         snapshot.metadata = structs.replace(metadata, record=record)

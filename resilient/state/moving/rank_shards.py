@@ -31,7 +31,11 @@ from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
 from resilient.state.moving.sharding import Layouts
 from resilient.state.moving.transfer import Link
-from resilient.state.objects.optimizers import hyperparameters_in, undivided_values
+from resilient.state.objects.optimizers import (
+    hyperparameters_in,
+    undivided_values,
+    values_by_parameter,
+)
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of, without
 from resilient.state.parts import Part, as_part
@@ -192,6 +196,7 @@ def spread(
             new.states[key] = registry.memory_for(key, old.entries[key])
         return new.states[key]
 
+    saved.append(own.metadata.optimizers)  # the last of equally full states is chosen
     for entry in registry.optimizers:
         # A rank that does not keep the state of a parameter may have an empty dict for it.
         found = (pair for its in saved for pair in its[entry.name].state.items())
@@ -245,7 +250,7 @@ def _summarize(snapshot: StateSnapshot) -> dict[str, _TensorSummary]:
         for k, t in tensors.items()
     }
     values = undivided_values(snapshot.metadata) | hyperparameters_in(snapshot.metadata)
-    for path, node in values.items():
+    for path, node in (values | values_by_parameter(snapshot.metadata)).items():
         found.setdefault(path, _TensorSummary(digest_of(encode(node)), "", ()))
     return found
 

@@ -618,6 +618,18 @@ def hyperparameters_in(metadata: Metadata) -> dict[str, Node]:
     }
 
 
+def values_by_parameter(metadata: Metadata) -> dict[str, Node]:
+    """Return the state of each parameter by path, with None in place of each tensor."""
+    values: dict[str, Node] = {}
+    forget: Any = lambda key, device: None  # noqa: E731
+    for name, saved in metadata.optimizers.items():
+        for parameter, node in saved.state.items():
+            path, state = f"{name}.state.{parameter}", unpack(node, forget)
+            for key, value in state.items() if isinstance(state, dict) else [("", state)]:
+                values[f"{path}.{key}".rstrip(".")] = pack(value, path, _no_tensor)
+    return values
+
+
 def is_counter(key: str, shape: Sequence[int]) -> bool:
     """Return whether a tensor of the optimizer state is the number of steps."""
     return not shape and key.endswith(".step")

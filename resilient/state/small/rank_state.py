@@ -10,7 +10,8 @@ the *reference*. A rank is then in one of three situations:
 * It has its own complete record of the step. It continues with this record.
 * It is *behind*: it was interrupted in a step that other ranks have completed. It has the record
   that it wrote before it sent its last gradients. Where this record equals that of the reference at
-  the same point, the rank would have computed the same. So it takes the value of the reference.
+  the same point, it takes the value of the reference. One line names these objects, because the
+  ranks may have begun to differ in just this step.
 * Its record is *gone*, or it is a new rank. It takes the values of the reference that are equal on
   all ranks. Its other values begin again.
 
@@ -41,7 +42,7 @@ from torch import Tensor, nn
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
-from resilient.state.encoding import Node, encode, pack, unpack
+from resilient.state.encoding import Node, decode, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
 from resilient.state.gather import gather
 from resilient.state.manifest import Metadata
@@ -783,10 +784,28 @@ class RankState:
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
 
-    @property
-    def was_behind(self) -> bool:
-        """Whether this rank has not completed the step that `restore` has given it."""
-        return self._restored.own is not None and not self._restored.own.is_complete
+    def name_ranks_behind(self, group: Any) -> None:
+        """Say which ranks skip the end of the restored step, and which values they have taken from
+        another rank instead. Collective, after `settle`.
+
+        The leader knows this only of a rank that has reported an error. It cannot tell why a rank
+        was killed, but the kernel may kill it in the same code each time, for lack of memory.
+        """
+        (step, own, reference), data = self._restored, b""
+        if own is not None and not own.is_complete:
+            taken = _in_common(own, reference, self._differing).difference(_GENERATOR_KEYS)
+            data = encode(sorted({object_of(key.removeprefix(PREFIX)) for key in taken}))
+        behind = {rank: its for rank, its in enumerate(gather(data, group)) if its}
+        if self._rank == 0 and behind:
+            names = {name for its in set(behind.values()) for name in decode(its, list[str])}
+            more = f", and its last changes of {_listed(names)}" if names else ""
+            self._note(
+                f"the fault came after the backward pass of step {step - 1}, so rank "
+                f"{_listed(behind)} did not run the rest of this step. It has the model, the "
+                f"optimizers, the schedulers and the large values of another rank{more}. This is "
+                "exact if all ranks write the same in this step. If such code must run, pass it "
+                "to job.every()"
+            )
 
     def _lacking_in(self, values: Values) -> Values:
         """Return a mark for each field of the objects that only some ranks have, and of which these
@@ -1033,12 +1052,17 @@ def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:
     return {key for key, its in earlier.items() if zlib.crc32(own.get(key, b"")) not in its}
 
 
+def _in_common(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> set[str]:
+    """Return the values that a rank that is behind takes from the reference."""
+    return reference.earlier.keys() - differing - _diverged(record, reference)
+
+
 def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> RankRecord:
     """Return the record of a rank that is behind, with what it would have computed in the rest of
     the step, as far as this is known."""
     own = _all_values(record.generators, record.values)
     theirs = _all_values(reference.generators, reference.values)
-    for key in reference.earlier.keys() - differing - _diverged(record, reference):
+    for key in _in_common(record, reference, differing):
         own.pop(key, None)
         own.update({key: theirs[key]} if key in theirs else {})
     generators = Generators(*map(own.pop, _GENERATOR_KEYS))
