@@ -46,6 +46,9 @@ EXCUSES: dict[str, Callable[[Script], bool]] = {
     "a module copies only small attributes": lambda s: (
         s.holder in _IN_MODULE and (s.is_large or (s.kind == "list of lists" and s.size > 2048))
     ),
+    "an object around a tensor counts against this limit, too": lambda s: (
+        s.holder == "object in a module" and s._replace(size=s.size + 3).is_large
+    ),
     "a mesh needs large values in a module": lambda s: (
         s.layout == "FSDP2" and s.is_large and s.holder not in TENSOR_STATE
     ),
