@@ -6,6 +6,7 @@ of the coordinator. It waits until all ranks are at the line of the fault, so a 
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import select
@@ -157,16 +158,22 @@ class ScriptRun:
         if script.fault == "new start":
             return self._start_again()
         new = [self._launch(life.process) if life in dead else life for life in ranks]
-        self._resume(new, [pages.get(life) for life in ranks])
-        # Only a restore finds out that an arena was written to, that the replicas have differed,
-        # or that the code before the batches writes. The coordinator then plans again.
-        for _ in range(2):
-            self._wait(lambda: _have_left(new), "the restore")
-            failures = [failure for life in new if (failure := life.last(ev.WorkerFailed))]
-            if any(failure.error.type_name.endswith("CheckpointMissing") for failure in failures):
-                self._abort(new)
-                self._resume(new, [pages.get(life) for life in ranks])
+        self._start_until_restored(new, lambda: self._resume(new, [*map(pages.get, ranks)]))
         return new
+
+    def _start_until_restored(self, ranks: list[Life], start: Callable[[], None]) -> None:
+        """Start up to three generations, as the coordinator would.
+
+        Only a restore finds out that an arena was written to, that the replicas have differed, or
+        that the code before the batches writes.
+        """
+        start()
+        for _ in range(2):
+            self._wait(lambda: _have_left(ranks), "the restore")
+            failures = [failure for life in ranks if (failure := life.last(ev.WorkerFailed))]
+            if any(failure.error.type_name.endswith("CheckpointMissing") for failure in failures):
+                self._abort(ranks)
+                start()
 
     def _resume(self, ranks: list[Life], old_pages: list[Page | None]) -> None:
         """Start the next generation. `old_pages` has the page of each rank that has died."""
@@ -197,7 +204,8 @@ class ScriptRun:
         step = ranks[0].last(ev.WorkerReady).persisted_step
         self._seen.source = "disk" if step else "beginning"
         point = ResumePoint(ResumeKind.DISK, step, is_start=True) if step else BEGINNING
-        self._start(0, ranks, point)
+        generations = itertools.count()
+        self._start_until_restored(ranks, lambda: self._start(next(generations), ranks, point))
         return ranks
 
     def _copy_of(self, page: Page) -> Page:

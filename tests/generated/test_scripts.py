@@ -53,8 +53,9 @@ HARD_SCRIPTS = [
     ),
     ONE_WRITER._replace(holder="optimizer state"),
     ONE_WRITER._replace(
-        holder="list", place="after optimizer", fault="exception", fault_step=5, others_go_on=True
+        holder="list", place="after optimizer", fault_step=5, moment="step ends", others_go_on=True
     ),
+    SIMPLE._replace(layout="FSDP2", holder="Protectable tensor", writer=1, moment="step begins"),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
 

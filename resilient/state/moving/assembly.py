@@ -10,6 +10,7 @@ refused.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
@@ -31,6 +32,7 @@ from resilient.state.manifest import (
     with_parameter,
 )
 from resilient.state.moving.reshard import first_names, reshard
+from resilient.state.moving.shard_checks import undivided_declared
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.optimizers import (
@@ -68,6 +70,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
         undivided: the state of the optimizers that belongs to no parameter, by path.
         hyperparameters, made_as: those of all optimizers, by path; see `OptimizerMetadata`.
         with_gradient: the parameters whose gradients outlive a step; see `KeptGradients`.
+        declared: the checksum of each tensor of `undivided_declared`.
     """
 
     own: dict[str, _OwnTensor]
@@ -77,6 +80,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
     hyperparameters: dict[str, Node]
     made_as: dict[str, str]
     with_gradient: list[str]
+    declared: dict[str, int]
 
 
 _Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
@@ -113,7 +117,8 @@ def assemble(
     if common.placement.mesh[0] == 1:  # else the groups have the parameters of only one stage
         registry.fit_groups(metadata)
     old = exchange({shard: _placed(its.manifest) for shard, its in parts.items()}, group)
-    found = gather_grouped([(_report_of(its), shard) for shard, its in parts.items()], int, group)
+    own = [(_report_of(registry, its), shard) for shard, its in parts.items()]
+    found = gather_grouped(own, int, group)
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
     _check_undivided(reports, note if link.rank == 0 else lambda line: None)
@@ -166,9 +171,10 @@ def _placed(manifest: Manifest) -> Manifest:
     return replace(manifest, entries=placed)
 
 
-def _report_of(part: Part) -> bytes:
+def _report_of(registry: ProtectedObjects, part: Part) -> bytes:
     entries = part.manifest.entries
     own = {name: its for name, its in part.tensors.items() if entries[name].scope is Scope.OWN}
+    declared = sorted(part.tensors.keys() & undivided_declared(registry, entries))
     report = _PartReport(
         {name: _OwnTensor(entries[name], its) for name, its in sorted(checksums_of(own).items())},
         dict.fromkeys(name for name, its in entries.items() if its.axes),
@@ -177,6 +183,7 @@ def _report_of(part: Part) -> bytes:
         hyperparameters_in(part.metadata),
         dict(pair for saved in part.metadata.optimizers.values() for pair in saved.made_as.items()),
         KeptGradients.names_in(part.metadata),
+        checksums_of({name: part.tensors[name] for name in declared}),
     )
     return encode(report)
 
@@ -208,14 +215,17 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
 
 def _check_undivided(reports: _Reports, note: Callable[[str], None]) -> None:
     """Raise ConfigError unless one part can give all ranks the attributes of the optimizers. Name
-    the hyperparameters that differ."""
+    the hyperparameters and the tensors of a `Protectable` that differ."""
     for path in _differing(*(report.undivided for report, _ in reports)):
         raise ConfigError(
             f"{path} differs between the ranks, so it cannot be resharded: continue on the same "
             "mesh"
         )
-    if paths := _differing(*(report.hyperparameters for report, _ in reports)):
-        note(f"{first_names(paths)} differs between the old ranks, and all now have that of one")
+    paths = _differing(*(report.hyperparameters for report, _ in reports))
+    variants = {item for report, _ in reports for item in report.declared.items()}
+    paths += sorted(key for key, count in Counter(key for key, _ in variants).items() if count > 1)
+    if paths:
+        note(f"{first_names(paths)} differs between the old ranks, and each now has that of one")
 
 
 def _differing(*of_parts: dict[str, Node]) -> list[str]:

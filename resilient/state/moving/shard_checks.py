@@ -19,7 +19,7 @@ from resilient.state.boxes import show, size_of
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, sample_of
 from resilient.state.gather import gather_distinct, gather_grouped, group_of
-from resilient.state.manifest import Mesh, Scope, entry_of
+from resilient.state.manifest import Entry, Mesh, Scope, entry_of
 from resilient.state.moving.sharding import Layouts
 from resilient.state.objects.optimizers import is_counter
 from resilient.state.objects.registry import ProtectedObjects
@@ -68,14 +68,19 @@ def check_others(others: Mapping[str, Tensor]) -> None:
             )
 
 
+def undivided_declared(registry: ProtectedObjects, entries: Mapping[str, Entry]) -> list[str]:
+    """Return those of these tensors that belong to a `Protectable`, and that no axis divides."""
+    return [
+        key
+        for key, entry in entries.items()
+        if entry.kind == "parameters" and object_of(key) in registry.declared and not entry.axes
+    ]
+
+
 def check_declared(registry: ProtectedObjects, group: Any) -> None:
     """Raise ConfigError if an undivided tensor of a `Protectable` differs between the ranks of a
-    mesh, because no restore could then succeed. Collective."""
-    own = {
-        key: its
-        for key, its in registry.parameters.items()
-        if object_of(key) in registry.declared and not registry.entries[key].axes
-    }
+    mesh, because it could not follow another mesh. Collective."""
+    own = {key: registry.parameters[key] for key in undivided_declared(registry, registry.entries)}
     first: dict[str, int] = {}
     for data in gather_grouped([(encode(checksums_of(own)), 0)], int, group):
         for key, checksum in decode(data).items():
@@ -201,6 +206,9 @@ def check_restored(
     _check_stages(registry, layouts, mesh)
     state = registry.read_tensors()
     lost = [name for name in part.states if name not in state.states]
+    # The script may have let these differ since `check_declared`. The state is still intact then.
+    own = set(undivided_declared(registry, registry.entries))
+    state.parameters = {key: its for key, its in state.parameters.items() if key not in own}
     if problem := _find_inconsistency(state, layouts, lost, group):
         raise CheckpointCorrupt(f"the state is inconsistent: {problem}", step=part.step)
 

@@ -114,6 +114,26 @@ def test_values_that_differ_between_the_ranks_are_refused(tmp_path) -> None:
         assert not equal and "mean.state_dict() differs between the ranks" in different
 
 
+def differ_between_two_checks(rank: int) -> list[tuple[float, list[str]]]:
+    entries, point, notes, found = Entries(rank), BEGINNING, [], []
+    entries.state.context.note = notes.append
+    for is_sharded in True, True, False:
+        model = sharded.sharded_net() if is_sharded else net()
+        mean = Average(nn.LayerNorm(1))
+        if entries.enter((1, 2, 1), point, model=model, mean=mean) == 0:
+            mean.weights["bias"] += 1 + rank
+            entries.state.commit(1)
+        found.append((mean.weights["bias"].item(), notes.copy()))
+        point = entries.leave()
+    return found[1:]
+
+
+def test_a_tensor_that_has_just_begun_to_differ_does_not_spoil_the_state(tmp_path) -> None:
+    (same, (value, (note,))), (of_other, _) = run_ranks(tmp_path, 2, differ_between_two_checks)
+    assert (same, of_other) == ((1, []), (2, []))
+    assert value in (1, 2) and note.startswith("mean.bias differs between the old ranks")
+
+
 def test_what_a_restore_could_not_repeat_is_refused() -> None:
     class Incomplete(resilient.Protectable):
         state_dict = dict
