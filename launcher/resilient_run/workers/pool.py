@@ -388,10 +388,11 @@ class WorkerPool:
                 node=plan.ring.index(member.slot.node),
                 rack=plan.rack_of[member.slot.node],
             )
-            self._send(member.worker, start, () if page is None else (page.fd,))
             process = self.processes.get(member.worker)
             if process is not None and process.slot != member.slot:
-                process.kill(signal.SIGCONT)  # the spare may have been stopped with SIGSTOP
+                # The spare may be stopped. After `Start`, the signal could undo an injected stop.
+                process.kill(signal.SIGCONT)
+            self._send(member.worker, start, () if page is None else (page.fd,))
         for number, (donor, _) in enumerate(plan.donors):
             if donor.node == self.options.node:
                 self._send(
