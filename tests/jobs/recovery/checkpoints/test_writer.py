@@ -143,6 +143,8 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
         job.wait_until(lambda: any(directory.glob(".pending-*")), "the next one begins")
         time.sleep(dice.uniform(0, 0.2) ** 2)  # the random moment
         if victim == "agent":
+            if num_kills % 2:  # else it usually completes its checkpoint while the agent dies
+                os.kill(writer, signal.SIGSTOP)
             kill(pid)
             job.assert_nothing_left()
             job = None
