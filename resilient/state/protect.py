@@ -224,7 +224,7 @@ class Protected:
                 # A fault has interrupted the step after a backward pass, so others may have
                 # committed it.
                 with suppress(ConfigError):  # a value that cannot be kept may have ended the call
-                    self.rank_state.keep(committed.step + 1)
+                    self.rank_state.keep_interrupted(committed.step + 1)
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
         if committed is not None and committed.is_dirty:

@@ -472,6 +472,18 @@ class RankState:
             self._within_step = [*self._within_step[1 - MAX_EARLIER :], record]
         self._store(step, record)
 
+    def keep_interrupted(self, step: int) -> None:
+        """Do the same as `keep` after a fault, but name no attribute that only this call finds.
+
+        The interrupted code may have replaced one for a moment, as Lightning does with `forward`.
+        A lasting change is named by the rank that completes this step.
+        """
+        with suppress(RuntimeError):  # the fault may be one of the device
+            self._name_left_out(is_commit=False)
+        self.keep(step)
+        for watcher in self._watchers:
+            watcher.take_news(is_commit=False)
+
     def commit(self, step: int) -> RankSnapshot:
         """Write the complete record of a step, and return it with the large fields."""
         if is_comparison_due(step):

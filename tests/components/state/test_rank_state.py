@@ -22,10 +22,13 @@ from torch import nn
 
 import resilient
 from resilient.errors import ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.state.manifest import Metadata
+from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
+from resilient.state.protect import Protected
 from resilient.state.small import rank_state
 from resilient.state.small.rank_state import RankState
 from resilient.state.snapshot import StateSnapshot
@@ -283,6 +286,23 @@ def test_state_in_a_thread_that_is_created_later_is_named():
     saver.helper = Uploader(Meter())
     state.commit(2)
     assert len(notes) == 1 and "saver.helper.meter" in notes[0]
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_a_patch_is_named_only_if_it_outlasts_a_step(is_committed):
+    state, model, owner = Protected(note=(notes := []).append), nn.Linear(1, 1), Meter()
+    objects = {"model": model, "sgd": torch.optim.SGD(model.parameters())}
+    objects["x"] = Attributes({"0": owner})
+    state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
+    state.commit(1)
+    model(torch.ones(1)).backward()
+    owner.forward = lambda: None
+    if is_committed:
+        state.commit(2)
+    state.state_copies()
+    assert 2 in state.rank_state.by_step
+    state.rank_state.detach(resets=True)
+    assert ["x.0.forward has changed" in line for line in notes] == [True] * is_committed
 
 
 def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():
