@@ -11,10 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from resilient.state.objects.walk import ATOMS
+from resilient.state.objects.values import is_plain_object
+from resilient.state.objects.walk import ATOMS, attributes_of
+from resilient.torch_private.tensors import local_tensor
 
 _MAX_ELEMENTS = 4096
 """A checksum covers at most this number of evenly spaced elements of an array, so it is cheap."""
+
+_MAX_DEPTH = 3
 
 
 def leaves_of(data: Any) -> Iterator[Any]:
@@ -49,6 +53,50 @@ def checksum_of(data: Any) -> int:
             values = [getattr(leaf, field.name, None) for field in dataclasses.fields(leaf)]
             total = zlib.crc32(b"%d" % checksum_of(values), total)
     return total
+
+
+class BatchChecksum:
+    """The checksum of a batch as it is now. Its creation does not wait for a GPU.
+
+    If the batch has tensors or arrays, only these count. Its other values may rightly differ when
+    it is read again, such as a time or the path of a temporary file.
+    """
+
+    def __init__(self, batch: Any) -> None:
+        leaves = list(_deep_leaves(batch, _MAX_DEPTH))
+        arrays = [leaf for leaf in leaves if hasattr(leaf, "tobytes")]
+        tensors = [_some_elements(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
+        self._of_others = checksum_of(tuple(arrays if arrays or tensors else leaves))
+        self._copies = [tensor.to("cpu", non_blocking=True, copy=True) for tensor in tensors]
+        devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
+        self._events = [torch.accelerator.current_stream(one).record_event() for one in devices]
+
+    def value(self) -> int:
+        """Return 32 bits, or 0 if the batch shows nothing. This waits only for the work that a GPU
+        had got before the batch."""
+        for event in self._events:
+            event.synchronize()
+        return self._of_others ^ checksum_of(tuple(self._copies))
+
+
+def _deep_leaves(data: Any, depth: int) -> Iterator[Any]:
+    """Yield the leaves, and those of the attributes of plain objects among them."""
+    for leaf in leaves_of(data):
+        is_array = isinstance(leaf, Tensor) or hasattr(leaf, "tobytes")
+        if depth and not is_array and is_plain_object(leaf):
+            yield from _deep_leaves(attributes_of(leaf), depth - 1)
+        else:
+            yield leaf
+
+
+def _some_elements(tensor: Tensor) -> Tensor:
+    """Return evenly spaced elements, in the order of the memory, which usually needs no copy."""
+    tensor = local_tensor(tensor.detach())
+    if tensor.is_nested or tensor.layout is not torch.strided:
+        tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
+    if not tensor.is_contiguous():
+        tensor = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+    return tensor.flatten()[:: 1 + tensor.numel() // (_MAX_ELEMENTS - 1) | 1]
 
 
 def copy_containers(data: Any) -> Any:

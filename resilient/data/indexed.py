@@ -346,7 +346,7 @@ class Indexed:
             CheckpointCorrupt: the saved state cannot be read.
         """
         trains = self._hooks.protected
-        data = self._hooks.random_state if trains else b""
+        data = self._hooks.own_state if trains else b""
         saved = _decode(data, _Random) if data else self._random
         ahead = saved.ahead if position.num_before else ()
         if self._workers is None:
@@ -362,7 +362,7 @@ class Indexed:
     def _keep(self, random: _Random) -> None:
         self._random = random
         if self._hooks.protected and any(random):
-            self._hooks.random_state = msgspec.msgpack.encode(random)
+            self._hooks.own_state = msgspec.msgpack.encode(random)
 
     def take_back(self) -> None:
         """Return to the random state before the newest global batch."""

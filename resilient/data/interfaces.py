@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
@@ -115,12 +116,12 @@ class Hooks(Protocol):
     Attributes:
         trains: the script may train on the loader. If it has protected another loader, this one is
             for an evaluation, and there are no gradients.
-        random_state: what a protected loader needs to continue with the same random numbers on this
-            rank. It is a part of the small state, and b"" if there is none.
+        own_state: what a protected loader needs to continue on this rank, such as the random state
+            of its data workers. It is a part of the small state, and b"" if there is none.
     """
 
     trains: bool
-    random_state: bytes
+    own_state: bytes
 
     @property
     def protected(self) -> bool:
@@ -133,6 +134,35 @@ class Hooks(Protocol):
     @property
     def has_unused_batch(self) -> bool:
         """Whether the loop has received a global batch for which no step was made yet."""
+
+    @property
+    def step(self) -> int:
+        """The number of steps that are committed or held."""
+
+    @property
+    def is_after_batches(self) -> bool:
+        """Whether the script runs the code after the batches of an epoch."""
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether a collective reaches other ranks."""
+
+    @property
+    def way(self) -> int:
+        """The first `journal.Way` to the restored position that no rank has found to be wrong."""
+
+    def read_again(self, way: int, why: str) -> None:
+        """End this call of the train function on all ranks, and give the next one this `way`.
+        Return only if there can be no further call."""
+
+    def show_step(self, step: int | None) -> None:
+        """Let `job.step` have this earlier value while a batch is read again, until None."""
+
+    def call_before_records(self, update: Callable[[], None]) -> None:
+        """Call this function whenever `own_state` is about to be recorded."""
+
+    def withdraw_end(self) -> None:
+        """Handle a further batch after the step that was announced as the last one."""
 
     def begin_pass(self) -> bool:
         """Handle a new iterator. Return False if it may only show the first batch of the epoch."""

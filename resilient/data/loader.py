@@ -38,6 +38,12 @@ from resilient.torch_private.data_loader import pin_memory
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _OTHER_SAMPLES = "data has other samples or another order"
 
+READ_TWICE = (
+    "the script reads the protected loader a second time in the same epoch. Read it once in each "
+    "epoch of job.epochs(). To train on two data sets, use torch.utils.data.ConcatDataset or "
+    "zip(loader_a, loader_b)"
+)
+
 SAME_DATA = (
     "To get the same data in each call, sort lists of files, give a random split or random data a "
     "fixed seed, and shuffle no global list in place. An attribute of the data set is not compared "
@@ -69,6 +75,8 @@ class LoaderContext(NamedTuple):
     claim_shards: Callable[[], Shards]
     note_changes: Callable[[list[str]], None] | None = None
     is_shared: bool = False
+    rank: int = 0
+    world_size: int = 1
 
 
 class Wrapper(Protocol):
@@ -123,7 +131,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
-        _check_numbers(
+        check_numbers(
             batch_size=batch_size,
             accumulate=accumulate,
             max_batch_size=max_batch_size,
@@ -247,11 +255,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.end_epoch()
         if not hooks.begin_pass():
             yield self._place(self.source.peek(hooks.epoch))
-            raise ConfigError(
-                "the script reads the protected loader a second time in the same epoch. Read it "
-                "once in each epoch of job.epochs(). To train on two data sets, use "
-                "torch.utils.data.ConcatDataset or zip(loader_a, loader_b)"
-            )
+            raise ConfigError(READ_TWICE)
         try:
             for position, batch in self._global_batches():
                 for index, microbatch in enumerate(batch.microbatches):
@@ -312,6 +316,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         """Stop the data workers of map-style data. Persistent ones stop only if `is_final`."""
         if isinstance(self.source, Indexed):
             self.source.end_pass(is_final=is_final)
+
+    def release(self) -> None:
+        """Stop all data workers, because the call of the train function is over."""
+        self.close()
 
     def take_back(self) -> None:
         """Return to the position before the last global batch, because no step has used it."""
@@ -383,6 +391,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         Raises:
             ConfigError: the state belongs to other data, or to another order of the samples.
         """
+        if "num_taken" not in state:
+            raise ConfigError("the saved position is that of a loader that job.loader() has kept")
         if not self._is_size_given:
             self._adopt_size(state)
         changes = _changes(state, self._identity())
@@ -467,9 +477,9 @@ def _class_of(loader: DataLoader) -> type[DataLoader]:
     kind = type(loader) if is_stateful(loader) else DataLoader
     if type(loader).__iter__ is not kind.__iter__:
         raise ConfigError(
-            f"job.loader() takes the place of this {type(loader).__name__}: pass its data set and "
-            "its arguments. If its __iter__ changes or prefetches the batches, move this to an "
-            "object around a plain DataLoader, and pass that object"
+            f"job.loader() cannot rebuild a {type(loader).__name__}, which has its own __iter__: "
+            "pass it without rebuild=True, exact=True and the options for fewer ranks, or pass its "
+            "data set and its arguments"
         )
     return kind
 
@@ -495,7 +505,7 @@ def _check_division(division: Division, is_iterable: bool) -> None:
         raise ConfigError("with batch_sampler=, pass whole_batches=True instead of max_batch_size=")
 
 
-def _check_numbers(**numbers: int | None) -> None:
+def check_numbers(**numbers: int | None) -> None:
     for name, value in numbers.items():
         if value is not None and (type(value) is not int or value < 1):
             raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")

@@ -27,6 +27,7 @@ from torch import Tensor
 
 from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.interfaces import Hooks
+from resilient.data.libraries import is_at_its_end
 from resilient.data.processes import MAX_DEATHS
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import ConfigError, Interrupted
@@ -36,7 +37,6 @@ from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
-    are_all_working,
     data_workers,
     kill_data_workers,
     watching,
@@ -214,7 +214,7 @@ class OpenShard:
         if self._stateful is None:
             return b""
         state = self._stateful.state_dict()
-        if not are_all_working(self._iterator) or _is_at_its_end(state):
+        if is_at_its_end(state, self._iterator):
             return b""
         return dump(state, f"the state of shard {self._number}")
 
@@ -242,18 +242,6 @@ class _KeptBatch:
 
     def _read_versions(self) -> list[int]:
         return [version_of(tensor) for tensor in self._tensors if not tensor.is_inference()]
-
-
-def _is_at_its_end(state: Any) -> bool:
-    """Return whether a data worker has read all its data, according to the state of a loader of
-    torchdata.
-
-    Such a state must not be saved. If the loader continued from it, the data worker would iterate
-    over its data set again. Many data sets then begin again, so all data would come a second time.
-    """
-    if not isinstance(state, dict):
-        return False
-    return bool(state.get("fetcher_ended")) or any(map(_is_at_its_end, state.values()))
 
 
 Shards = dict[int, OpenShard]

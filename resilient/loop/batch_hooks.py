@@ -14,8 +14,10 @@ from contextlib import suppress
 
 import torch
 
+from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
+from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
@@ -39,18 +41,20 @@ class BatchHooks:
         verify: compares the state of the ranks, if the user has asked for that.
     """
 
-    loader: JobLoader
+    loader: AnyLoader
 
     def __init__(
         self,
         steps: Steps,
         epochs: Epochs,
         context: ProcessContext,
+        generation_context: GenerationContext,
         at_first_request: Callable[[], None],
         verify: Callable[[], None],
     ) -> None:
         self.name, self.trains = "", True
         self._steps, self._epochs, self._page = steps, epochs, context.page
+        self._generation_context = generation_context
         self._rank_state = context.protected.rank_state
         self._at_first_request, self._verify = at_first_request, verify
         self.number: int | None = None
@@ -67,14 +71,52 @@ class BatchHooks:
         return self._epochs.num_ended if self.protected else 0
 
     @property
-    def random_state(self) -> bytes:
+    def own_state(self) -> bytes:
         return self._rank_state.of_loaders.get(self.name, b"")
 
-    @random_state.setter
-    def random_state(self, data: bytes) -> None:
+    @own_state.setter
+    def own_state(self, data: bytes) -> None:
         self._rank_state.of_loaders = self._rank_state.of_loaders | {self.name: data}
 
+    def call_before_records(self, update: Callable[[], None]) -> None:
+        self._rank_state.before_record.append(update)
+
+    @property
+    def step(self) -> int:
+        return self._steps.step
+
+    @property
+    def has_peers(self) -> bool:
+        return self._generation_context.has_peers
+
+    # ------------------------------------------------------------ the way to a position
+
+    @property
+    def way(self) -> int:
+        return 0
+
+    def read_again(self, way: int, why: str) -> None:
+        pass
+
+    def show_step(self, step: int | None) -> None:
+        self._epochs.shown_step = step
+
     # ------------------------------------------------------------ a pass over a loader
+
+    @property
+    def is_after_batches(self) -> bool:
+        return self._steps.is_after_batches
+
+    def withdraw_end(self) -> None:
+        steps = self._steps
+        if self._epochs.has_made(steps.step + steps.is_made):
+            return
+        if steps.is_after_batches:
+            raise ConfigError(
+                f"{self.name} has more batches than len({self.name}) says, but its epoch has "
+                "already ended: correct or remove its __len__"
+            )
+        steps.withdraw_end()
 
     @property
     def has_unused_batch(self) -> bool:
@@ -186,7 +228,8 @@ class BatchHooks:
     def begin_step(self, batch: GlobalBatch) -> None:
         if self.protected:
             together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
-            if len(together) > 1 and any(is_stream(its.loader.dataset) for its in together):
+            rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
+            if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):
                 raise ConfigError(
                     "a step cannot use iterable data together with another protected loader, "
                     "because their padding differs: combine the data in one data set"

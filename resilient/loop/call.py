@@ -25,6 +25,7 @@ from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.checks.script import ScriptChecks
 from resilient.data import samples
+from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
@@ -63,7 +64,7 @@ from resilient.torch_private import ddp, gloo
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
 
-Loader = TypeVar("Loader", bound=JobLoader)
+Loader = TypeVar("Loader", bound=AnyLoader)
 
 
 class TrainCall:
@@ -115,6 +116,8 @@ class TrainCall:
 
     @property
     def step(self) -> int:
+        if self.epochs.shown_step is not None:
+            return self.epochs.shown_step
         self.epochs.note_use_of_progress()
         return self.steps.step
 
@@ -231,7 +234,14 @@ class TrainCall:
         """Create a loader of this class, and connect it with the steps."""
         self._begin_building()
         context, generation_context = self.context, self.generation_context
-        hooks = BatchHooks(self.steps, self.epochs, context, self._at_request, self.monitors.verify)
+        hooks = BatchHooks(
+            self.steps,
+            self.epochs,
+            context,
+            generation_context,
+            self._at_request,
+            self.monitors.verify,
+        )
         hooks.trains = not any(other.protected for other in self._batch_hooks)
         of_job = LoaderContext(
             hooks,
@@ -243,11 +253,14 @@ class TrainCall:
             lambda: context.streams.claim(hooks.name),
             context.protected.changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
-        for adapter in adapters.active():
-            adapter.add_loader(loader, hooks)
+        if isinstance(loader, JobLoader):
+            for adapter in adapters.active():
+                adapter.add_loader(loader, hooks)
         self._batch_hooks.append(hooks)
         return loader
 
@@ -356,6 +369,9 @@ class TrainCall:
 
     def _approach_loop(self, step: int) -> None:
         """Prepare for the code between `protect` and the first step."""
+        for hooks in self._batch_hooks:
+            if hooks.protected and isinstance(hooks.loader, KeptLoader):
+                hooks.loader.begin_training(hooks.name, is_over=self.epochs.has_returned)
         if self.epochs.loaders:
             self.context.protected.replay.watch_writes()
             return
@@ -390,8 +406,8 @@ class TrainCall:
         for name, value in objects.items():
             if isinstance(value, DataLoader) and not hasattr(value, "state_dict"):
                 raise ConfigError(
-                    f"job.protect({name}=...) is a DataLoader: replace DataLoader(...) by "
-                    "job.loader(...), which takes the same arguments"
+                    f"job.protect({name}=...) is a DataLoader: write {name} = job.loader({name}) "
+                    "before it, and read that loader in the loop"
                 )
 
     def _with_own_objects(self, objects: dict[str, Any]) -> dict[str, Any]:
@@ -431,7 +447,8 @@ class TrainCall:
         context, point = self.generation_context, self.generation_context.resume_point
         says = context.rank == 0 and (point.is_start or not context.generation)
         for hooks in self._batch_hooks:
-            if hooks.protected and not hooks.loader.compare_data(context.has_peers) and says:
+            is_divided = hooks.protected and isinstance(hooks.loader, JobLoader)
+            if is_divided and not hooks.loader.compare_data(context.has_peers) and says:
                 say(
                     f"the ranks have given {hooks.name} different data, but job.loader() divides "
                     "the data itself. So samples are skipped or repeated, and a replaced rank may "
@@ -658,7 +675,8 @@ class TrainCall:
         if self._checks is not None:
             self._checks.close()
         for hooks in self._batch_hooks:
-            hooks.loader.close()
+            hooks.loader.release()
+        self.context.protected.rank_state.before_record.clear()
         self._batch_hooks, self.epochs.loaders = [], []
         self._mesh = self._data_mesh = self._checks = None
         self.context.protected.release()

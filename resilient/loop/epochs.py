@@ -30,7 +30,7 @@ from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from resilient.data.loader import JobLoader
+from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import batch_seed
@@ -98,6 +98,7 @@ class Epochs(Replicated):
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
             there the first time.
+        shown_step: the value of `job.step` while a kept loader reads an earlier batch again.
     """
 
     def __init__(
@@ -109,9 +110,10 @@ class Epochs(Replicated):
     ) -> None:
         self._result = result
         self.num_ended = 0
-        self.loaders: list[JobLoader] = []
+        self.loaders: list[AnyLoader] = []
         self.read_loaders: list[int] = []
         self.repeated_step: int | None = None
+        self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._replay, self._changes = context.protected.replay, context.protected.changes
@@ -350,6 +352,9 @@ class Epochs(Replicated):
     def _begin_batches(self, start: EpochStart) -> None:
         """Handle the end of the code before the batches."""
         self.close()
+        for loader in self.loaders:  # the rewind undoes what this does to protected objects
+            if isinstance(loader, KeptLoader):
+                loader.seek()
         self._rank_state.set_anchor("batches")
         if not self._is_within_batches or self._rank_state.epoch_start is None:
             drawn = start.generators.without(self._context.random_state.read())

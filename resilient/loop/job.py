@@ -12,11 +12,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from types import EllipsisType
 from typing import Any, TypeVar
 
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
+from resilient.data.kept import AnyLoader, KeptLoader, is_own_loader, is_standard
 from resilient.data.loader import JobLoader
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
@@ -123,10 +125,11 @@ class Job:
     def loader(
         self,
         dataset: Any,
-        batch_size: int | None = 1,
+        batch_size: int | EllipsisType | None = ...,
         shuffle: bool = False,
         *,
         accumulate: int = 1,
+        rebuild: bool = False,
         max_batch_size: int | None = None,
         whole_batches: bool = False,
         equal_batches: bool = False,
@@ -134,29 +137,34 @@ class Job:
         seed: int = 0,
         state_every: int = 100,
         **options: Any,
-    ) -> JobLoader:
-        """Return a `torch.utils.data.DataLoader` that gives each rank its share of every batch.
+    ) -> AnyLoader:
+        """Return a loader whose position survives a fault, which skips or repeats no sample.
 
-        Pass the loader to `protect`, and read it once in each epoch of `epochs`. Each rank gets the
-        batches that a DataLoader with a `DistributedSampler` would give it, and a fault skips or
-        repeats no sample. If ranks are lost for good, the other ranks share the same global batch.
-        A loader that is not passed to `protect` is for evaluation.
+        Pass the loader to `protect`, and read it once in each epoch of `epochs`. A loader that is
+        not passed to `protect` is for evaluation. There are two forms:
 
-        With `parallel=`, a replica takes the place of a rank. All its ranks get the same batches.
+        * `job.loader(loader)` *keeps* your own loader. Each rank reads it as under torchrun, and
+          the result has its attributes. After a fault, the job finds the position with its
+          `state_dict()` or by reading it again, and verifies the batches. The job keeps its size.
+        * `job.loader(dataset, batch_size, ...)` *builds* a `torch.utils.data.DataLoader` that gives
+          each rank the batches of a `DistributedSampler`. If ranks are lost for good, the other
+          ranks share the same global batch. With `parallel=`, a replica takes the place of a rank.
 
         Args:
-            dataset: the whole data, which is the same on every rank. It is a map-style or an
-                iterable data set, or a DataLoader, whose arguments are then used. It can be a
-                prefetcher, which is an iterable that keeps a DataLoader in an attribute, and makes
-                one batch of each of its batches. The loader then has its attributes, too. It can
-                also be a function `make(shard, num_shards, epoch)` that returns the samples of one
-                shard. Iterable data must give the same samples each time.
+            dataset: your loader, which is any iterable of batches, or a function that returns one
+                and may take the epoch. With arguments of a DataLoader, it is the whole data, which
+                is the same on every rank: a map-style or an iterable data set, or a function
+                `make(shard, num_shards, epoch)` that returns the samples of one shard.
             batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
                 ranks. None means that each item of the data is a ready batch. Fewer ranks then
                 get more batches, so write `if loader.step_due:` before `optimizer.step()`.
             shuffle: whether the order of a map-style data set changes in each epoch.
             accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
                 number, as with `DistributedDataParallel`.
+            rebuild: build a loader from the arguments of your DataLoader, instead of keeping it.
+                It may be in a prefetcher, which makes one batch of each of its batches. This
+                follows from the next three arguments and from `exact=True`. A plain DataLoader
+                with a plain `DistributedSampler` is always rebuilt, because it stays the same.
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
@@ -167,13 +175,13 @@ class Job:
                 samples of each step may then be used twice.
             num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
                 the data has this number of shards. By default, it is the number of ranks with
-                which the job began.
+                which the job began. With 1, a kept loader may give all ranks the same batches.
             seed: the seed for the order of the samples, and for all random numbers in iterable
                 data. Data workers draw what they draw under torchrun, unless batches keep their
                 size on fewer ranks, or a replica has several ranks. They use this seed then. With
                 `exact=True`, it is the seed for all random numbers of a step.
-            state_every: number of steps after which the ranks exchange the `state_dict()` of
-                iterable data. A rank that takes over a shard continues from there.
+            state_every: number of steps after which the job saves the `state_dict()` of a kept
+                loader or of iterable data. A recovery reads the batches since then again.
             options: other arguments of a `DataLoader`. A `sampler` or `batch_sampler` with the
                 attributes `rank` and `num_replicas` is used as it is. Any other one describes the
                 whole data, and is divided among the ranks.
@@ -181,10 +189,21 @@ class Job:
         Raises:
             ConfigError: an argument is not supported.
         """
-        return self._call.loader(
+        call, has_arguments = self._call, batch_size is not ... or shuffle or bool(options)
+        rebuild |= bool(call.context.exact or max_batch_size or whole_batches or equal_batches)
+        rebuild |= is_standard(dataset, call.generation_context.replica)
+        if not rebuild and is_own_loader(dataset, has_arguments):
+            return call.loader(
+                KeptLoader,
+                dataset,
+                accumulate=accumulate,
+                num_replicas=num_replicas,
+                state_every=state_every,
+            )
+        return call.loader(
             JobLoader,
             dataset,
-            batch_size,
+            1 if batch_size is ... else batch_size,
             shuffle=shuffle,
             accumulate=accumulate,
             max_batch_size=max_batch_size,
@@ -201,7 +220,7 @@ class Job:
         schedule: Callable[..., Any],
         stage: Any,
         loss_fn: Callable[[Any, Any], Tensor],
-        loader: JobLoader,
+        loader: AnyLoader,
     ) -> Pipeline:
         """Return an object that runs a pipeline schedule of torch on the batches of a loader.
 

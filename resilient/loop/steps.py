@@ -130,7 +130,7 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.AMENDING: "the epoch has no step",
     },
     StepPhase.LAST_STEP: {
-        StepPhase.STEPPING: "the script gives the batch back, or requests another one",
+        StepPhase.STEPPING: "the script gives the batch back, or gets another one",
         StepPhase.HELD: "the step is made",
         StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
     },
@@ -456,6 +456,10 @@ class Steps:
         self.pending.discard(source)
         if self.rounds is not None:
             self.rounds.num_batches -= 1
+        self.withdraw_end()
+
+    def withdraw_end(self) -> None:
+        """Note that the step in progress is not the last one of its epoch."""
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
 

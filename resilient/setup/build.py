@@ -29,7 +29,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from resilient.data.loader import JobLoader
+from resilient.data.kept import AnyLoader
 from resilient.errors import ConfigError
 from resilient.setup.first_values import Effects, FirstValues
 from resilient.state.fingerprint import checksums_of
@@ -207,7 +207,7 @@ def _parts_of(result: Any) -> tuple[Any, ...]:
 
 def _check(result: Any) -> None:
     for part in _parts_of(result):
-        if isinstance(part, Iterator | Optimizer | JobLoader):
+        if isinstance(part, Iterator | Optimizer | AnyLoader):
             raise ConfigError(
                 f"the factory of job.build() returns a {type(part).__name__}, which changes during "
                 "the training: create it in the train function itself"

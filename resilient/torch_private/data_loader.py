@@ -80,6 +80,11 @@ def data_workers(iterator: Any) -> list[multiprocessing.Process]:
     return [] if getattr(iterator, "_shutdown", True) else list(getattr(iterator, "_workers", ()))
 
 
+def is_thread_of_torch(thread: threading.Thread) -> bool:
+    """Return whether the thread only moves the requests or the batches of data workers."""
+    return thread.name == "QueueFeederThread" or "_pin_memory_loop" in thread.name
+
+
 def are_all_working(iterator: Any) -> bool:
     """Return whether all data workers still have data to read."""
     return all(getattr(iterator, "_workers_status", ()))

@@ -245,7 +245,7 @@ class ProtectedObjects:
         if isinstance(data, IterableDataset) and not isinstance(value, _REPLICATED):
             raise ConfigError(
                 f"job.protect({name}=...) cannot check that iterable data continues with the right "
-                "sample: pass the whole data to job.loader(), and protect that loader"
+                f"sample: write {name} = job.loader({name}), and read it within job.epochs()"
             )
         if isinstance(value, torch.amp.GradScaler):
             self.scalers.append(value)

@@ -138,7 +138,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         epoch_start: None outside of the batches of `job.epochs`.
         rank: the place on this mesh for which the record was made.
         generation: the generation that has made or restored the record.
-        of_loaders: the random state of each protected loader, such as that of its data workers.
+        of_loaders: `Hooks.own_state` of each protected loader.
         digests: of the state that replicas have in common, in the last two versions; see
             keeping/replicas.py.
         unsaved: see left_out.py.
@@ -260,6 +260,7 @@ class RankState:
     Attributes:
         by_step: the newest encoded record of each of the last two steps.
         epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
+        before_record: functions that bring `of_loaders` up to date.
         sender: sends the records of this generation to the next node. None: there is none.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
@@ -278,6 +279,7 @@ class RankState:
         self.by_step: dict[int, bytes] = {}
         self.epoch_start: EpochStart | None = None
         self.of_loaders: Values = {}
+        self.before_record: list[Callable[[], None]] = []
         self.sender: RecordSender | None = None
         self.borrowed: list[tuple[int, bytes]] = []
         self.of_some: Collection[str] = ()
@@ -616,6 +618,8 @@ class RankState:
         return RankSnapshot(record, nodes, tensors)
 
     def _record(self, values: Values, is_complete: bool) -> RankRecord:
+        for update in self.before_record:
+            update()
         generators, earlier = self._read_generators(), self._committed.earlier
         if is_complete:
             earlier = _changes_since(self._within_step, generators, values)

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from resilient.data.kept import KeptLoader
 from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
 from resilient.errors import Interrupted
 from resilient.gradients.batches import GlobalBatch
+from resilient.state.small.rng import RandomState, set_seed
 
 
 class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
     protected = trains = True
-    has_unused_batch = False
+    has_unused_batch = is_after_batches = has_peers = False
+    step = way = 0
 
     def __init__(self) -> None:
-        self.epoch, self.random_state = 0, b""
+        self.epoch, self.own_state = 0, b""
         self.batches: list[GlobalBatch] = []
         self.num_skipped = self.num_passes = 0
         self.is_aborted = False
@@ -45,7 +48,14 @@ class Hooks:
     def _ignore(self, *_: Any) -> None:
         pass
 
-    begin_microbatch = end_pass = abandon_pass = loaded = _ignore
+    begin_microbatch = end_pass = abandon_pass = loaded = show_step = withdraw_end = _ignore
+
+    def call_before_records(self, update: Callable[[], None]) -> None:
+        self.update = update
+
+    def read_again(self, way: int, why: str) -> None:
+        self.way = way
+        raise Interrupted
 
 
 def make_loader(
@@ -93,6 +103,73 @@ def joined(lists: Iterable[Any]) -> list[Any]:
 def hand_over(old: JobLoader, new: JobLoader) -> JobLoader:
     """Let a new loader continue at the position of the old one, and return it."""
     new._hooks.epoch = old._hooks.epoch  # type: ignore[misc]
-    new._hooks.random_state = old._hooks.random_state
+    new._hooks.own_state = old._hooks.own_state
     new.load_state_dict(old.state_dict())
     return new
+
+
+class KeptTraining:
+    """Trains on a kept loader, with a new loader and new generators after each fault.
+
+    Attributes:
+        ways: the number of the way with which each call has succeeded; 0 at the first attempt.
+
+    Args:
+        make: returns the loader of the script.
+        train: gets the loader and a batch, and returns what is compared.
+        before_epoch: gets the loader and the epoch.
+    """
+
+    def __init__(self, make: Any, train: Any, before_epoch: Any = None, **options: Any) -> None:
+        self.ways: list[int] = []
+        self.hooks = Hooks()
+        self._make, self._train, self._options = make, train, options
+        self._before_epoch = before_epoch or (lambda *_: None)
+        self._committed: Any = None
+
+    def plain(self, num_epochs: int) -> list[Any]:
+        """Return the results of the script without the job."""
+        set_seed(0)
+        loader, found = self._make(), []
+        for epoch in range(num_epochs):
+            self._before_epoch(loader, epoch)
+            batches = loader() if callable(loader) else loader
+            found += [self._train(loader, batch) for batch in batches]
+        return found
+
+    def until(self, num_epochs: int, step: int | None = None) -> list[Any]:
+        """Return the results of the steps from the last fault to the next one."""
+        self.hooks.way = 0
+        while True:
+            set_seed(0)
+            context = LoaderContext(self.hooks, (0, 1), True, False, 1, {}, dict)
+            loader = KeptLoader(context, self._make(), **self._options)
+            try:
+                found = list(self._call(loader, num_epochs, step))
+            except Interrupted:
+                continue
+            finally:
+                loader.release()
+            self.ways.append(self.hooks.way)
+            return found
+
+    def _call(self, loader: KeptLoader, num_epochs: int, step: int | None) -> Iterator[Any]:
+        hooks = self.hooks
+        if self._committed is not None:
+            loader.load_state_dict(self._committed[0])
+            RandomState().write(self._committed[1])
+        loader.begin_training("loader")
+        while hooks.epoch < num_epochs:
+            self._before_epoch(loader, hooks.epoch)
+            for batch in loader:
+                yield self._train(loader, batch)
+                hooks.step += loader.step_due
+                if hooks.step == step:
+                    return self._commit(loader)
+            hooks.epoch += 1
+            loader.end_epoch()
+        return self._commit(loader)
+
+    def _commit(self, loader: KeptLoader) -> None:
+        self.hooks.update()
+        self._committed = loader.state_dict(), RandomState().read()

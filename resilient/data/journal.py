@@ -1,0 +1,543 @@
+"""Reads a kept loader once, and notes what another process needs in order to repeat this.
+
+**A position is found by producing the newest batch again.** A new loader can begin at three places,
+which are the values of `Way`. It reads on from there, and its batches must have the checksums of
+the first time. A failed attempt may leave any state in the loader, so each call of the train
+function makes only one.
+
+A loader has inputs that the training changes, too: the global generators, and its variables (see
+variables.py). So the journal of a pass has the value of each input that something else has changed
+between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
+batches in between may rightly differ, and only the first and the newest batch are compared.
+
+The journal is a part of the small state of its rank. Nothing here is a collective.
+"""
+
+from __future__ import annotations
+
+import enum
+import threading
+import zlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from resilient.data import libraries
+from resilient.data.contents import BatchChecksum
+from resilient.data.interfaces import Hooks
+from resilient.data.variables import Values, Variables, encoded
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.gradients.batches import mix
+from resilient.state.objects.values import dump, load
+from resilient.state.small.rng import Generators, RandomState
+from resilient.torch_private.data_loader import (
+    DataWorkerDied,
+    is_thread_of_torch,
+    keeping_child_handler,
+    kill_data_workers,
+    watching,
+)
+
+END = object()
+"""Takes the place of a batch at the end of a pass."""
+
+MAX_STATE_BYTES = 1 << 20
+"""A larger compressed state is not used, because each commit sends it to the next node."""
+
+NUM_VERIFIED = 8
+"""A state is used only when so many batches, and one of each data worker, can show it to be right.
+A single batch can be equal by chance."""
+
+_OPENING = -1  # the index of the call of `iter`
+_MAX_CHANGES, _MAX_CHANGED_BYTES = 64, 64 << 10  # of one input in one pass
+_MAX_EARLIER_BYTES = 64 << 10
+_CLOSE_WAIT_S = 1.0
+
+
+class Way(enum.IntEnum):
+    """The place from which a loader is read again, in the order of the attempts.
+
+    Attributes:
+        STATE: its own newest state.
+        PASS: the beginning of the pass that has the newest batch.
+        START: the beginning of the training.
+        NONE: nothing is read. This is possible only between two epochs.
+    """
+
+    STATE, PASS, START, NONE = range(4)
+
+
+class OtherBatches(Exception):
+    """A loader has not repeated its batches. The text says how it has differed."""
+
+
+class ReadError(NamedTuple):
+    """Takes the place of a batch that has raised an error. A DataLoader can go on after it."""
+
+    error: Exception
+
+
+class Reads(NamedTuple):
+    """The number of reads in a pass, the sum of their checksums, and the newest checksum."""
+
+    num: int = 0
+    total: int = 0
+    newest: int = 0
+
+    def plus(self, checksum: int) -> Reads:
+        return Reads(self.num + 1, self.total + mix(self.num, checksum) & (2**63 - 1), checksum)
+
+
+class PassLog(msgspec.Struct, array_like=True):
+    """The journal of one iterator of the loader.
+
+    Attributes:
+        step: the number of steps before it.
+        variables: at its beginning. None: they were dropped to save space, with the changes.
+        changes: for each input, the indices of the reads before which it had a new value.
+        complete_from: no change with this or a larger index was dropped.
+        used: the reads before the newest step, if the script has not made this step.
+        first: the checksum of the first batch, if it can be repeated.
+        failed: the indices of the reads that have raised an error.
+        length: what the loader has announced, if anything.
+        is_borrowed: it comes from another rank, and only `first` is that of this rank.
+    """
+
+    epoch: int
+    step: int
+    variables: Values | None
+    changes: dict[str, list[tuple[int, bytes]]] = {}
+    complete_from: int = _OPENING
+    reads: Reads = Reads()
+    used: Reads | None = None
+    first: int | None = None
+    failed: list[int] = []
+    length: int | None = None
+    has_ended: bool = False
+    is_borrowed: bool = False
+
+    @property
+    def num_used(self) -> int:
+        return (self.used or self.reads).num
+
+    def note(self, key: str, index: int, value: bytes) -> None:
+        """Add a change. The first two stay, because a sampler draws its order there."""
+        changes = self.changes.setdefault(key, [])
+        changes.append((index, value))
+        if len(changes) > max(3, min(_MAX_CHANGES, _MAX_CHANGED_BYTES // (1 + len(value)))):
+            self.complete_from = max(self.complete_from, changes[3][0])
+            del changes[2]
+
+
+class _Bookmark(NamedTuple):
+    """The compressed state of the loader, after some reads of the pass with this number.
+
+    Attributes:
+        generators: as the loader had left them.
+    """
+
+    number: int
+    reads: Reads
+    state: bytes
+    generators: Generators
+
+
+class Opened(NamedTuple):
+    """A new iterator, with its journal, and the generators before and after its creation."""
+
+    iterator: Any
+    log: PassLog
+    before: Generators
+    after: Generators
+    old_threads: frozenset[threading.Thread]
+
+
+_Encoded = tuple[bytes, PassLog, _Bookmark | None, Values, Values]
+
+
+class Journal:
+    """The only reader of a protected loader in one call of the train function.
+
+    Attributes:
+        passes: all passes of the training so far.
+        iterator: of the newest pass. None: it is over, or was not found again yet.
+        why_no_state: the reason why the newest state of the loader cannot be used, or "".
+
+    Args:
+        begin: returns a new iterator of the loader for an epoch.
+        per_step, state_every: the number of batches in a step, and of steps between two states.
+    """
+
+    def __init__(
+        self,
+        loader: Any,
+        begin: Callable[[int], Any],
+        hooks: Hooks,
+        per_step: int,
+        state_every: int,
+    ) -> None:
+        self.passes: list[PassLog] = []
+        self.iterator: Any = None
+        self.variables, self.why_no_state = Variables(loader), ""
+        self._loader, self._begin, self._hooks = loader, begin, hooks
+        self._per_step, self._state_every = per_step, state_every * per_step
+        workers = getattr(loader, "num_workers", 0)
+        self._num_workers = max(1, workers) if type(workers) is int else 1
+        self._random, self._left = RandomState(), Generators()
+        self._scalars: dict[tuple[str, str], Any] | None = None  # None: a thread changes them
+        self._opened: Opened | None = None  # until its first read
+        self._unsummed: list[BatchChecksum] = []
+        self._earlier = b""  # all passes but the newest one
+        self._bookmark: _Bookmark | None = None
+        self._unverified: _Bookmark | None = None
+        self._num_since_state = self._next_state = 0
+        self._before_epoch: Values = {}  # the variables
+        self._after_batches: Values = {}
+
+    @property
+    def num_read(self) -> int:
+        """The number of reads in the newest pass. This does not wait for the device."""
+        return self.passes[-1].reads.num + len(self._unsummed)
+
+    @property
+    def trained(self) -> int | None:
+        """The number of the newest pass at which the script has not only looked."""
+        self.add_up()
+        numbers = reversed(range(len(self.passes)))
+        return next((number for number in numbers if self.passes[number].num_used), None)
+
+    @property
+    def has_state(self) -> bool:
+        return self._bookmark is not None and not self.why_no_state
+
+    # ------------------------------------------------------------ the first time
+
+    def open(self) -> Opened:
+        """Create an iterator. It becomes the newest pass with `adopt`."""
+        log = PassLog(self._hooks.epoch, self._hooks.step, self.variables.read())
+        before, threads = self._random.read(), frozenset(threading.enumerate())
+        with keeping_child_handler():
+            iterator = self._begin(log.epoch)
+        return Opened(iterator, log, before, self._random.read(), threads)
+
+    def adopt(self, opened: Opened) -> None:
+        self.add_up()
+        self.passes.append(opened.log)
+        self.iterator, self._opened, self._left = opened.iterator, opened, opened.after
+        self._scalars, self._next_state = None, 1
+        self._encode_earlier()
+
+    def read(self) -> Any:
+        """Return the next batch of the newest pass, `END` or a `ReadError`."""
+        log, index = self.passes[-1], self.num_read
+        if log.has_ended:
+            return END
+        log.used = None
+        self._notice_writes()
+        bookmark = self._read_state(index)
+        before = self._random.read()
+        batch = self._next()
+        self._notice_draws(index, before)
+        if batch is END:
+            log.has_ended, self.iterator = True, None
+            return END
+        if isinstance(batch, ReadError):
+            log.failed.append(index)
+        self._unsummed.append(BatchChecksum(None if isinstance(batch, ReadError) else batch))
+        if self._opened is not None:
+            self._end_opening(self._opened)
+        elif self._scalars is not None:
+            self._scalars = self.variables.scalars()
+        if bookmark is not None:
+            self._unverified, self._num_since_state = bookmark, 0
+        self._num_since_state += 1
+        if self._unverified and self._num_since_state >= self._num_verified:
+            self._bookmark, self._unverified = self._unverified, None
+        return batch
+
+    @property
+    def _num_verified(self) -> int:
+        return max(NUM_VERIFIED, self._num_workers) + self._per_step  # a step may be given back
+
+    def _next(self) -> Any:
+        try:
+            with keeping_child_handler(), watching(self.iterator, self._hooks.check_interrupted):
+                return next(self.iterator, END)
+        except DataWorkerDied:
+            raise
+        except Exception as error:
+            return ReadError(error)
+
+    def _notice_draws(self, index: int, before: Generators) -> None:
+        """Note the generators from which a read has drawn, unless it found them as it left them."""
+        after, log = self._random.read(), self.passes[-1]
+        if self._opened is not None:  # a thread may have drawn between the two calls
+            for name, state in _named(self._opened.before.without(after)).items():
+                log.note(name, _OPENING, state)
+            self._left = Generators(*(
+                left if name in log.changes else b"" for name, left in self._left._asdict().items()
+            ))  # fmt: skip
+        if after != before:
+            for name, state in _named(before.without(after).without(self._left)).items():
+                log.note(name, index, state)
+            self._left = self._left._replace(**_named(after.without(before)))
+
+    def _notice_writes(self) -> None:
+        """Note what the script has assigned to the variables since the last read."""
+        if self._scalars is None or self.iterator is None:
+            return
+        before, self._scalars = self._scalars, self.variables.scalars()
+        if self._scalars != before:
+            for place, value in self._scalars.items() - before.items():
+                self.passes[-1].note(".".join(place), self.num_read, encoded(value))
+
+    def _end_opening(self, opened: Opened) -> None:
+        """Ask for the length, which the script may never do. So it must have no effect."""
+        self._opened = None
+        self._watch_scalars(opened.old_threads)
+        variables = self.variables.read()
+        with self._set_apart(), suppress(Exception):
+            opened.log.length = len(self._loader)
+        if self._scalars is not None:
+            self.variables.write(variables)
+            self._scalars = self.variables.scalars()
+
+    def _watch_scalars(self, old_threads: frozenset[threading.Thread]) -> None:
+        is_alone = all(map(is_thread_of_torch, set(threading.enumerate()) - old_threads))
+        self._scalars = self.variables.scalars() if is_alone else None
+
+    def _read_state(self, index: int) -> _Bookmark | None:
+        """Return the state if one is due. The data workers have then made equally many batches."""
+        if index < self._next_state or index % self._num_workers or self._unverified:
+            return None
+        self._next_state = index + self._state_every
+        try:
+            with self._set_apart():
+                state = libraries.read_state(self._loader, self.iterator)
+            data = zlib.compress(dump(state, "its state"), 1)
+        except Exception as error:  # the script does not need this state
+            self.why_no_state = f"{type(error).__name__}: {error}"
+            return None
+        is_large = len(data) > MAX_STATE_BYTES
+        self.why_no_state = f"it has more than {MAX_STATE_BYTES >> 20} MiB" if is_large else ""
+        if state is None or is_large:
+            return None
+        self.add_up()
+        return _Bookmark(len(self.passes) - 1, self.passes[-1].reads, data, self._left)
+
+    def add_up(self) -> None:
+        """Bring `reads` of the newest pass up to date."""
+        unsummed, self._unsummed = self._unsummed, []
+        for checksum in unsummed:
+            log = self.passes[-1]
+            log.reads = log.reads.plus(checksum.value())
+            log.first = log.reads.newest if log.reads.num == 1 else log.first
+
+    def drop(self) -> None:
+        """Release the iterator, as the script would at the end of its loop."""
+        self.iterator = self._opened = None
+
+    def end_batches(self) -> None:
+        """Note the variables, with which the next epoch may begin."""
+        self._after_batches = self.variables.read()
+
+    def end_epoch(self) -> None:
+        self.drop()
+        self.end_batches()
+        self._before_epoch = self._after_batches
+
+    def close(self) -> None:
+        """Stop the data workers. An iterator may wait for ever for a thread of its own."""
+        kill_data_workers(self.iterator, self._loader)
+        held = [self.iterator] if self._scalars is None and self.iterator is not None else []
+        self.drop()
+        if held:
+            (thread := threading.Thread(target=held.clear, daemon=True)).start()
+            thread.join(_CLOSE_WAIT_S)
+
+    @contextmanager
+    def _set_apart(self) -> Iterator[None]:
+        before = self._random.read()
+        try:
+            yield
+        finally:
+            self._random.write(before.without(self._random.read()))
+
+    # ------------------------------------------------------------ the small state
+
+    def _encode_earlier(self) -> None:
+        """Encode the passes that are over. Old ones lose their inputs, but not their lengths."""
+        self._earlier = msgspec.msgpack.encode(self.passes[:-1])
+        needed = min(self.trained or 0, self._bookmark.number if self._bookmark else 2**63)
+        for log in self.passes[1:needed]:
+            if len(self._earlier) > _MAX_EARLIER_BYTES and log.variables is not None:
+                log.variables, log.changes, log.first = None, {}, None
+                self._earlier = msgspec.msgpack.encode(self.passes[:-1])
+
+    def encode(self) -> bytes:
+        """Return the journal, or b"" before the first pass."""
+        if not self.passes:
+            return b""
+        self._notice_writes()
+        self.add_up()
+        variables = self._before_epoch, self._after_batches
+        return msgspec.msgpack.encode((self._earlier, self.passes[-1], self._bookmark, *variables))
+
+    def decode(self, data: bytes) -> None:
+        """Take a result of `encode`.
+
+        Raises:
+            CheckpointCorrupt: the bytes are no journal.
+        """
+        try:
+            found = msgspec.msgpack.decode(data, type=_Encoded)
+            self._earlier, newest, self._bookmark, self._before_epoch, self._after_batches = found
+            self.passes = [*msgspec.msgpack.decode(self._earlier, type=list[PassLog]), newest]
+        except msgspec.MsgspecError as error:
+            raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
+        trained, epoch = self.trained, self._hooks.epoch
+        while self.passes and self.passes[-1].epoch == epoch and not self.passes[-1].num_used:
+            self.passes.pop()  # the script will take these looks again
+        if trained is not None and self.passes[trained].epoch < epoch:
+            self._before_epoch = self._after_batches
+        self._encode_earlier()
+
+    def forget(self) -> None:
+        """Begin a new journal between two epochs, because other batches follow."""
+        self.passes, self._bookmark = [], None
+
+    def borrow(self, data: bytes, first: int) -> None:
+        """Take the journal of another rank, with this rank's first checksum of the newest pass."""
+        self.decode(data)
+        self._bookmark, trained = None, self.trained
+        self.passes = [
+            replace(log, is_borrowed=True, failed=[], first=first if number == trained else None)
+            for number, log in enumerate(self.passes)
+        ]
+        self._encode_earlier()
+
+    # ------------------------------------------------------------ after a fault
+
+    def possible(self, way: int) -> Way:
+        """Return this way, or else the next one that exists and is not the same as another one."""
+        # A generator or another iterator of Python goes on where the last pass has left it.
+        goes_on = isinstance(self._loader, Iterator) and not hasattr(self._loader, "__dict__")
+        if way == Way.STATE and self._bookmark is not None:
+            return Way.STATE
+        if way <= Way.PASS and self.passes[0].epoch < self.passes[-1].epoch and not goes_on:
+            return Way.PASS
+        return Way(max(way, Way.START))
+
+    def repeat_epochs(self, way: Way) -> None:
+        """Bring a new loader to the beginning of the current epoch, as far as this way needs it.
+
+        Raises:
+            OtherBatches: the way has failed.
+        """
+        first = {Way.PASS: self.trained or 0, Way.START: 0}.get(way, len(self.passes))
+        if way is Way.STATE and self._bookmark is not None:
+            first = self._bookmark.number
+        parts = self.variables.parts.values()
+        if way is Way.PASS and any(getattr(part, "persistent_workers", False) for part in parts):
+            self._repeat(0, way, 1)  # only the first pass draws the seed of these data workers
+            self.drop()
+        for number, log in enumerate(self.passes):
+            if number >= first and log.epoch < self._hooks.epoch:
+                self._repeat(number, way, log.reads.num + log.has_ended)
+                self.drop()
+        self.variables.write(self._before_epoch)
+
+    def repeat_pass(self, way: Way) -> None:
+        """Bring the loader to its position in the current epoch, after `repeat_epochs`.
+
+        Raises:
+            OtherBatches: the way has failed.
+        """
+        log, threads = self.passes[-1], frozenset(threading.enumerate())
+        log.reads, log.used, log.has_ended = log.used or log.reads, None, False
+        log.failed = [index for index in log.failed if index < log.reads.num]
+        self._repeat(len(self.passes) - 1, way, log.reads.num)
+        self._watch_scalars(threads)
+
+    def _repeat(self, number: int, way: Way, stop: int) -> None:
+        """Make the reads of a pass before the index `stop` again, and compare their batches."""
+        bookmark = self._bookmark
+        if way is not Way.STATE or bookmark is None or bookmark.number != number:
+            bookmark = None
+        try:
+            with self._set_apart():
+                self._read_again(self.passes[number], bookmark, stop, number == self.trained)
+        except (OtherBatches, OSError, DataWorkerDied, ConfigError):
+            raise  # another way would not help
+        except Exception as error:
+            self._hooks.check_interrupted()  # the loader may use collectives
+            if way is Way.START and self.passes[number].epoch == self._hooks.epoch:
+                raise
+            raise OtherBatches(f"it raises {error!r}") from error
+        finally:
+            self._hooks.show_step(None)
+
+    def _read_again(
+        self, log: PassLog, bookmark: _Bookmark | None, stop: int, is_newest: bool
+    ) -> None:
+        reads = bookmark.reads if bookmark else Reads()
+        is_complete = log.complete_from <= reads.num
+        changes = self._open_again(log, bookmark)
+        for index in range(reads.num, stop):
+            self._hooks.progress()
+            self._hooks.check_interrupted()
+            self._hooks.show_step(log.step + index // self._per_step)
+            self._apply(changes[index])
+            batch = self._next()
+            if isinstance(batch, ReadError) and index not in log.failed:
+                raise batch.error
+            if (batch is END) != (index == log.reads.num):
+                raise OtherBatches(f"epoch {log.epoch} has another number of batches")
+            if batch is not END:
+                reads = reads.plus(BatchChecksum(None if index in log.failed else batch).value())
+            if not index and log.first not in (None, reads.newest):
+                raise OtherBatches(f"epoch {log.epoch} begins with another batch")
+        self._apply(changes[stop])
+        if is_newest and log.is_borrowed:
+            log.reads, log.is_borrowed = reads, False
+        is_same = reads == log.reads if is_complete else reads.newest == log.reads.newest
+        if is_newest and not is_same:
+            raise OtherBatches(f"epoch {log.epoch} has other batches before batch {reads.num}")
+
+    def _open_again(self, log: PassLog, bookmark: _Bookmark | None) -> dict[int, Values]:
+        """Create the iterator of a pass. Return the changes of its inputs, by index."""
+        changes: dict[int, Values] = defaultdict(dict)
+        start = bookmark.reads.num if bookmark else 0
+        for key, values in log.changes.items():
+            for index, value in values:
+                if index == _OPENING or index >= start or key not in Generators._fields:
+                    changes[index if index >= start else _OPENING][key] = value
+        if log.variables is not None:
+            self.variables.write(log.variables)
+        self._hooks.show_step(log.step)
+        self._apply(changes[_OPENING])
+        with keeping_child_handler():
+            if bookmark is None:
+                self.iterator = self._begin(log.epoch)
+                return changes
+            state = load(zlib.decompress(bookmark.state))
+            self.iterator = libraries.continue_from(
+                state, self._loader, lambda: self._begin(log.epoch)
+            )
+        self._random.write(bookmark.generators)
+        return changes
+
+    def _apply(self, changes: Values) -> None:
+        for key, value in changes.items():
+            if key in Generators._fields:
+                self._random.write(Generators(**{key: value}))
+            else:
+                self.variables.assign(key, value)
+
+
+def _named(generators: Generators) -> Values:
+    return {name: state for name, state in generators._asdict().items() if state}

@@ -1,0 +1,512 @@
+"""The loader of `job.loader(loader)`, which keeps the script's own data pipeline as it is.
+
+Each rank reads its own iterable at the moments at which the script would. Nothing is divided, read
+ahead, seeded, padded or weighted. So the job must keep its number of ranks. journal.py finds the
+position after a fault.
+
+The last step of an epoch is announced if the loader has the same length on all ranks. The ranks
+compare this after the first step of each pass, which is the only collective of a healthy epoch.
+"""
+
+from __future__ import annotations
+
+import array
+import inspect
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
+
+from resilient.data.journal import END, Journal, Opened, OtherBatches, ReadError, Reads, Way
+from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, check_numbers
+from resilient.errors import ConfigError
+from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.state.gather import gather_distinct, gather_words
+from resilient.state.objects.protectable import Replicated
+from resilient.state.settings import differences
+from resilient.state.small.rng import Generators, RandomState
+from resilient.stderr import say
+
+NUM_SHARED = 4
+"""If all ranks have the same batches in so many first steps, this is no chance."""
+
+LONG_PASS_S = 600.0
+"""After this time in one pass, the job says that a recovery would read all of it again."""
+
+_WAY_ON = (
+    "To begin this epoch again with the trained model, start the job with the loader under a new "
+    "name in job.protect()"
+)
+_FROM = {
+    Way.STATE: "its own state",
+    Way.PASS: "the beginning of the epoch",
+    Way.START: "the beginning of the training",
+}
+
+
+def is_own_loader(data: Any, has_arguments: bool) -> bool:
+    """Return whether the first argument of `Job.loader` gives the batches of this rank.
+
+    Args:
+        has_arguments: the call has arguments of a DataLoader, such as `batch_size`.
+    """
+    if isinstance(data, DataLoader):
+        return True
+    if has_arguments:
+        return False
+    if hasattr(type(data), "__iter__"):
+        return isinstance(data, IterableDataset) or not isinstance(data, Dataset)
+    return _takes(data) or _takes(data, "epoch")
+
+
+def is_standard(loader: Any, replica: tuple[int, int]) -> bool:
+    """Return whether torch's own classes make the order, so that a rebuilt loader is the same."""
+    if type(loader) is not DataLoader or type(loader.batch_sampler) is not BatchSampler:
+        return False
+    sampler = loader.sampler
+    if type(sampler) is not DistributedSampler or not loader.in_order:
+        return False
+    has_additions = vars(loader).keys() - vars(DataLoader(loader.dataset)).keys()
+    return (sampler.rank, sampler.num_replicas) == replica and not has_additions
+
+
+def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:
+    """Begin a pass over an iterable, or over the result of a function."""
+    if hasattr(type(loader), "__iter__"):
+        return iter(loader)
+    return iter(loader() if _takes(loader) else loader(epoch))
+
+
+def _takes(function: Any, *arguments: Any) -> bool:
+    with suppress(TypeError, ValueError):
+        inspect.signature(function).bind(*arguments)
+        return True
+    return False
+
+
+class StandIn:
+    """Has the further attributes of the object `iterable`, whose place it takes in the script.
+
+    The attributes that exist before `iterable` is set, and those of the class, are its own.
+    """
+
+    iterable: Any
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") or "iterable" not in vars(self):
+            return object.__getattribute__(self, name)  # raises the usual AttributeError
+        return getattr(self.iterable, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        own = vars(self)
+        if name in own or "iterable" not in own or hasattr(type(self), name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.iterable, name, value)
+
+    def __len__(self) -> int:
+        return len(self.iterable)
+
+    def __bool__(self) -> bool:
+        return True
+
+
+class KeptLoader(StandIn, Replicated):
+    """Yields the remaining batches of the script's own loader in the current epoch.
+
+    `JobLoader` describes the attributes and the methods that both classes have.
+
+    Attributes:
+        iterable: the loader of the script.
+    """
+
+    def __init__(
+        self,
+        context: LoaderContext,
+        iterable: Any,
+        *,
+        accumulate: int = 1,
+        num_replicas: int | None = None,
+        state_every: int = 100,
+    ) -> None:
+        """Create a loader for one rank. `Job.loader` describes the arguments and the errors."""
+        check_numbers(accumulate=accumulate, num_replicas=num_replicas, state_every=state_every)
+        self.step_due, self.is_at_end, self.first_world_size = True, False, context.replica[1]
+        self._context, self._hooks, self._name = context, context.hooks, ""
+        self._accumulate, self._state_every = accumulate, state_every
+        self._journal: Journal = None  # type: ignore[assignment]  # until `begin_training`
+        self._way: Way | None = None  # until the position in the epoch is found
+        self._num_done = self._num_given = 0  # batches before the newest step, and with it
+        self._before_step = Reads()
+        self._is_looping = self._was_dropped = False
+        self._ahead: tuple[Any, Generators] | None = None  # a batch beyond the announced length
+        self._saved_identity: Mapping[str, Any] = {}
+        # These four values are equal on all ranks; see `_compare_ranks`.
+        self._compared_epoch, self._firsts, self._is_even = -1, b"", True
+        self._num_shared = 0 if (num_replicas or context.replica[1]) > 1 else NUM_SHARED
+        self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
+        self.iterable = iterable
+
+    @property
+    def num_done(self) -> int:
+        return self._num_done if self._hooks.has_unused_batch else self._num_given
+
+    @property
+    def is_last_batch(self) -> bool:
+        return self.is_at_end and self.step_due
+
+    @property
+    def batch_weight(self) -> float:
+        """The same number for each batch, because none of them is padding."""
+        return 1.0
+
+    # ------------------------------------------------------------ a pass
+
+    def __iter__(self) -> Iterator[Any]:
+        if not self._hooks.protected:
+            return self._evaluation(iterator_of(self.iterable, 0))
+        # Torch draws a seed in this call, and not at the first batch.
+        opened = [] if self.num_done or self._is_looping else [self._journal.open()]
+        return map(_raise_if_failed, self._batches(opened))
+
+    def _evaluation(self, batches: Iterator[Any]) -> Iterator[Any]:
+        self._hooks.begin_pass()
+        while self._hooks.ask() and (batch := next(batches, END)) is not END:
+            yield batch
+
+    def _batches(self, opened: list[Opened]) -> Iterator[Any]:
+        hooks, journal = self._hooks, self._journal
+        if (self._is_looping and self.num_done) or not hooks.begin_pass():
+            if (batch := self._peek(opened)) is not END:
+                yield batch
+            raise ConfigError(READ_TWICE)
+        self.seek()
+        if not self._num_given:
+            journal.adopt(opened.pop() if opened else journal.open())
+            self._began_s = time.monotonic()
+        elif self._was_dropped and journal.iterator is not self.iterable:
+            raise ConfigError(READ_TWICE)
+        log, self._is_looping = journal.passes[-1], True
+        try:
+            while self._ask():
+                yield from self._step()
+                if log.has_ended and self._ahead is None:
+                    break
+        except GeneratorExit:
+            if log is journal.passes[-1]:  # else the script has kept the iterator of a look
+                hooks.abandon_pass()
+                self._was_dropped = bool(self.num_done) and not hooks.is_after_batches
+            raise
+        finally:
+            self._is_looping &= log is not journal.passes[-1]
+        hooks.end_pass()
+
+    def _peek(self, opened: list[Opened]) -> Any:
+        """Return the first batch of a new pass, on which the script does not train."""
+        journal = self._journal
+        if self._way is not None or (self._num_given and journal.iterator is not None):
+            return next(iterator_of(self.iterable, self._hooks.epoch), END)
+        journal.adopt(opened.pop() if opened else journal.open())
+        batch = journal.read()
+        journal.passes[-1].used = Reads()
+        journal.drop()
+        return batch
+
+    def _ask(self) -> bool:
+        """Commit or hold the last step. Return whether the job may make another one."""
+        if self.is_at_end:
+            self._look_beyond_end()
+        if not self._hooks.ask() or self.is_at_end:
+            return False
+        self._compare_ranks()
+        self._name_long_pass()
+        return True
+
+    def _look_beyond_end(self) -> None:
+        """Find out whether the announced length was right, before the last step is held. If not,
+        its commit must not include the next batch."""
+        self._keep()
+        generators = RandomState()
+        before = generators.read()
+        if (batch := self._journal.read()) is not END:
+            self._ahead, self.is_at_end = (batch, generators.read().without(before)), False
+            generators.write(before)
+            self._hooks.withdraw_end()
+
+    def _step(self) -> Iterator[Any]:
+        """Yield the batches of one step, and the errors of the loader."""
+        hooks, journal, log = self._hooks, self._journal, self._journal.passes[-1]
+        journal.add_up()
+        before, index, size = log.reads, 0, self._accumulate
+        while index < size:
+            data = self._read()
+            if data is END:
+                self.is_at_end = True
+                return
+            if not isinstance(data, ReadError):
+                if not index:
+                    batch = self._begin_step(before)
+                    size = len(batch.microbatches)
+                hooks.begin_microbatch(batch, index)
+                index += 1
+                self._num_given, self.step_due = journal.num_read, index == size
+            yield data
+
+    def _read(self) -> Any:
+        if self._ahead is not None:
+            (data, generators), self._ahead = self._ahead, None
+            RandomState().write(generators)
+            return data
+        began_ns, data = time.perf_counter_ns(), self._journal.read()
+        self._hooks.loaded(began_ns, self._batch_size or 1)
+        return data
+
+    def _begin_step(self, before: Reads) -> GlobalBatch:
+        """Begin the step whose first batch was just read. All of its batches have the weight 1."""
+        journal = self._journal
+        self._before_step, self._num_done = before, self._num_given
+        num_left = (journal.passes[-1].length or 0) - journal.num_read + 1
+        is_last = 0 < num_left <= self._accumulate
+        self.is_at_end = is_last and self._is_even
+        size = num_left if is_last else self._accumulate
+        microbatches = tuple(Microbatch(index, index, index + 1) for index in range(size))
+        batch = GlobalBatch(microbatches, self._context.replica[1], self.is_at_end, 0)
+        self._hooks.begin_step(batch)
+        return batch
+
+    @property
+    def _batch_size(self) -> int | None:
+        sizes = (getattr(part, "batch_size", None) for part in self._parts)
+        return next((size for size in sizes if type(size) is int), None)
+
+    @property
+    def _parts(self) -> list[Any]:
+        return list(self._journal.variables.parts.values())
+
+    def _gather(self, *words: int) -> list[list[int]]:
+        return gather_words(words, None) if self._hooks.has_peers else [list(words)]
+
+    def _say(self, line: str) -> None:
+        if not self._context.rank:
+            say(line)
+
+    def _compare_ranks(self) -> None:
+        """Exchange the lengths and the checksums after the first step of a pass. Collective.
+
+        Raises:
+            ConfigError: a stream gives all ranks the same share.
+        """
+        log, step = self._journal.passes[-1], self._hooks.step
+        is_due = self._compared_epoch != log.epoch or self._num_shared < NUM_SHARED
+        if not is_due or step in (log.step, self._compared_step) or self._hooks.is_after_batches:
+            return
+        self._journal.add_up()
+        found = self._gather(log.length or 0, log.first or 0, log.reads.total)
+        lengths, firsts, totals = zip(*found, strict=True)
+        if self._compared_epoch < 0 and not any(firsts):
+            self._say(
+                f"the batches of {self._name} show no tensor, number or string, so a recovery "
+                "cannot verify its position: let them be tuples, dicts or dataclasses"
+            )
+        self._compared_epoch, self._compared_step = log.epoch, step
+        self._firsts, self._is_even = array.array("I", firsts).tobytes(), len(set(lengths)) == 1
+        if len(set(totals)) > 1 or len(totals) == 1:
+            self._num_shared = NUM_SHARED
+        elif self._num_shared < NUM_SHARED:
+            # Batches that never change belong to a benchmark.
+            if self._num_shared + 1 == NUM_SHARED and log.reads.newest != log.first:
+                self._refuse_same_share()
+            self._num_shared += 1
+
+    def _refuse_same_share(self) -> None:
+        if any(getattr(part, "num_replicas", 0) == 1 for part in self._parts):
+            return
+        line = (
+            f"{self._name} gives all ranks the same batches. If its data divides itself by rank, "
+            "create it in the train function, where the process group exists. Otherwise pass "
+            "rebuild=True to job.loader(), which then divides it, or num_replicas=1 to keep it so"
+        )
+        if any(isinstance(part, IterableDataset) for part in self._parts):
+            raise ConfigError(line)
+        self._say(line)
+
+    def _name_long_pass(self) -> None:
+        journal = self._journal
+        if self._has_warned or journal.has_state:
+            return
+        if journal.why_no_state or time.monotonic() - self._began_s > LONG_PASS_S:
+            self._has_warned, why = True, journal.why_no_state or "it has none"
+            self._say(
+                f"a recovery would read all batches of this epoch again, because the job cannot "
+                f"keep a state of {self._name} ({why}). To avoid this, give it a small "
+                "state_dict() of plain values, or pass rebuild=True to job.loader()"
+            )
+
+    # ------------------------------------------------------------ after a fault
+
+    def begin_training(self, name: str, *, is_over: bool = False) -> None:
+        """Bring the loader to the beginning of the current epoch, after the restore. Collective.
+
+        Args:
+            is_over: no further batch will be read.
+
+        Raises:
+            ConfigError: the position is lost, or belongs to other options.
+        """
+        hooks, iterable, self._name = self._hooks, self.iterable, name
+        journal = self._journal = Journal(
+            iterable, lambda epoch: iterator_of(iterable, epoch), hooks, self._accumulate,
+            self._state_every,
+        )  # fmt: skip
+        if is_over:
+            return
+        if hooks.step and self._saved_identity:
+            self._restore_journal()
+        if (trained := journal.trained) is not None:
+            way, log = journal.possible(hooks.way), journal.passes[trained]
+            if log.epoch == hooks.epoch:
+                self._way = way = min(way, Way.START)
+                self._num_given = log.num_used
+            with self._attempt(way):
+                journal.repeat_epochs(way)
+            if way is Way.NONE:
+                self._say(
+                    f"{name} does not repeat its earlier epochs. Epoch {hooks.epoch} begins with "
+                    "its first batch, but it may have another order than without the interruption"
+                )
+        hooks.call_before_records(self._keep)
+
+    def _restore_journal(self) -> None:
+        hooks, journal, data = self._hooks, self._journal, self._hooks.own_state
+        if data:
+            journal.decode(data)
+        epochs = [
+            row[0] for row in self._gather(journal.passes[-1].epoch if journal.passes else -1)
+        ]
+        newest = max(*epochs, self._compared_epoch)
+        if changes := differences(self._saved_identity, self._identity()):
+            if newest == hooks.epoch or self._context.note_changes is None:
+                raise ConfigError(
+                    f"{self._name} divides the data itself, so it cannot continue within an epoch "
+                    f"with these changes: {', '.join(changes)}. Use the old values. {_WAY_ON}"
+                )
+            self._context.note_changes([f"the loader's {change}" for change in changes])
+            journal.forget()
+        elif min(epochs) < 0 <= newest:
+            if max(epochs) != self._compared_epoch:
+                raise ConfigError(
+                    f"the position of rank {epochs.index(-1)} in {self._name} is gone with its "
+                    f"node: start the job again with --roll-back 1. {_WAY_ON}"
+                )
+            donor, rank = epochs.index(newest), self._context.rank
+            (found,) = gather_distinct([data if rank == donor else b""], None)
+            if not data:
+                journal.borrow(found[donor], array.array("I", self._firsts)[rank])
+                say(
+                    f"rank {rank} has lost its position in {self._name}, and reads as many batches "
+                    f"as rank {donor}. It can verify only the first batch of the epoch"
+                )
+
+    def seek(self) -> None:
+        """Find the position in the current epoch, unless this was done."""
+        if (way := self._way) is not None:
+            with self._attempt(way):
+                self._journal.repeat_pass(way)
+            self._way = None
+
+    @contextmanager
+    def _attempt(self, way: Way) -> Iterator[None]:
+        """Let the next call of the train function try a longer way if this one fails."""
+        try:
+            yield
+        except OtherBatches as other:
+            line = f"{self._name} does not repeat its batches from {_FROM[way]}: {other}"
+            following = self._journal.possible(way + 1)
+            if following is not Way.NONE or self._way is None:
+                self._hooks.read_again(following, line)
+            raise ConfigError(
+                f"{line}. Samples would be skipped or repeated. Give each shuffle and each "
+                f"augmentation a seed, and keep the data as it was. {_WAY_ON}"
+            ) from other
+
+    # ------------------------------------------------------------ the calls of the job
+
+    def _keep(self) -> None:
+        """Put the journal into the small state."""
+        if self._ahead is None and self._way is None:
+            if self._num_given and not self._is_looping:
+                self._journal.end_batches()
+            self._hooks.own_state = self._journal.encode()
+
+    def release(self) -> None:
+        if self._journal is not None:
+            self._journal.close()
+
+    def take_back(self) -> None:
+        self._journal.passes[-1].used = self._before_step
+        self._num_given, self.is_at_end = self._num_done, False
+
+    def describe_batch(self, name: str) -> str:
+        numbers = ", ".join(map(str, range(self._num_done, self._num_given)))
+        return f"batch {numbers} of {name} in epoch {self._hooks.epoch}"
+
+    def end_epoch(self) -> None:
+        if self._journal is not None:
+            self._journal.end_epoch()
+        self._num_done = self._num_given = 0
+        self.is_at_end = self._was_dropped = self._is_looping = False
+        self._ahead = self._way = None
+
+    def steps_until(self, num_epochs: int) -> int | None:
+        passes = self._journal.passes
+        if not passes or not (length := passes[-1].length):
+            return None
+        per_epoch = -(-length // self._accumulate)
+        return (num_epochs - self._hooks.epoch) * per_epoch - self._num_given // self._accumulate
+
+    def largest_batch(self, num_replicas: int | None = None) -> int:
+        if self._journal is None or self._batch_size is None:
+            raise ConfigError("job.pipeline() needs a protected loader with a batch_size")
+        return self._batch_size
+
+    def _identity(self) -> dict[str, int]:
+        return {"world_size": self._context.world_size, "num_replicas": self._context.replica[1]}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what all ranks have in common. The position is in the small state."""
+        return {
+            **self._identity(),
+            "compared_epoch": self._compared_epoch,
+            "firsts": self._firsts,
+            "is_even": self._is_even,
+            "num_shared": self._num_shared,
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take a result of `state_dict`.
+
+        Raises:
+            ConfigError: it is another state.
+        """
+        if "firsts" not in state:
+            raise ConfigError(
+                "this state does not belong to a loader that job.loader() has kept. Pass the same "
+                "kind of loader as before, and load a state of its own before job.loader()"
+            )
+        self._saved_identity = {key: state[key] for key in self._identity()}
+        self._compared_epoch, self._firsts = state["compared_epoch"], state["firsts"]
+        self._is_even = state["is_even"]
+        self._num_shared = max(self._num_shared, state["num_shared"])
+
+
+AnyLoader = JobLoader | KeptLoader
+"""A result of `Job.loader`."""
+
+
+def _raise_if_failed(batch: Any) -> Any:
+    """Raise the error outside of the generator, so that the script can catch it and read on."""
+    if isinstance(batch, ReadError):
+        raise batch.error
+    return batch

@@ -1,0 +1,259 @@
+"""A kept loader gives the batches and the random numbers of the plain one, from any position."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import random
+import time
+from types import SimpleNamespace
+from typing import Any
+
+import numpy
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+
+from resilient.data import kept
+from resilient.data.contents import BatchChecksum
+from resilient.data.journal import Way
+from resilient.errors import ConfigError
+from tests.components.data.loaders import KeptTraining
+from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
+
+pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
+
+
+def train(loader: Any, batch: Any) -> list[Any]:
+    return [torch.as_tensor(batch).tolist(), torch.rand(()).item(), random.random()]
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    getattr(loader, "set_epoch", int)(epoch)
+
+
+class Reshuffling(DataLoader):
+    def set_epoch(self, epoch: int) -> None:
+        self.sampler.seed = epoch
+
+
+class CountingEpochs(Wrapper):
+    def __iter__(self):
+        self.loader.sampler.set_epoch(self.depth)
+        yield from self.loader
+        self.depth += 1
+
+
+class OwnGenerator(Wrapper):
+    def __iter__(self):
+        return (batch + self.depth.random() for batch in self.loader)
+
+
+class InPlace:
+    """Its order depends on all earlier epochs, and is too large for a variable."""
+
+    def __init__(self) -> None:
+        self.order = list(range(1000))
+
+    def __iter__(self):
+        random.shuffle(self.order)
+        return iter(self.order[:4])
+
+
+class TooShort(Wrapper):
+    def __len__(self) -> int:
+        return 2
+
+
+class DrawingLength(OwnGenerator):
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def one_buffer():
+    buffer = torch.zeros(2)
+    for _ in range(4):
+        yield buffer.add_(torch.rand(2))
+
+
+def counting_function():
+    epoch = 0
+
+    def batches():
+        nonlocal epoch
+        epoch += 1
+        return range(10 * epoch, 10 * epoch + 4)
+
+    return batches
+
+
+def sampled(kind: Any = DataLoader, **options: Any) -> DataLoader:
+    return kind(range(8), 2, sampler=DistributedSampler(range(8), 1, 0), **options)
+
+
+PERSISTENT = {"num_workers": 1, "persistent_workers": True}
+LOADERS = {
+    "a subclass with set_epoch": lambda: sampled(Reshuffling),
+    "a wrapper that counts epochs": lambda: CountingEpochs(sampled()),
+    "a generator of its own": lambda: OwnGenerator(sampled(), numpy.random.default_rng(0)),
+    "a random order": lambda: DataLoader(Noisy(), 2, shuffle=True),
+    "a queue that must be full": lambda: Priming(DataLoader(Noisy(), 2)),
+    "an iterator": lambda: Preloading(DataLoader(Noisy(), 2)),
+    "a thread": lambda: Threaded(sampled()),
+    "a length that is too short": lambda: TooShort(DataLoader(Noisy(), 2), 0),
+    "a length that reads": lambda: DrawingLength(sampled(), random.Random(0)),
+    "a function with one buffer": lambda: one_buffer,
+    "a function that counts": counting_function,
+    "persistent workers": lambda: DataLoader(range(8), 2, shuffle=True, **PERSISTENT),
+    "hidden: workers that draw": lambda: DataLoader(Noisy(), 2, **PERSISTENT),
+    "hidden: a large order": InPlace,
+}
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def test_any_iterable_continues_within_at_the_end_of_and_between_epochs(name):
+    training = KeptTraining(LOADERS[name], train, set_epoch)
+    expected = training.plain(4)
+    faults = (4, 2), (4, 5), (4, 8), (3, None), (4, None)
+    assert [step for fault in faults for step in training.until(*fault)] == expected
+    assert len(expected) == 16
+    assert training.ways[2:] == [Way.START if "hidden" in name else 0] * 3
+
+
+class Counted(IterableDataset):
+    """Has a state, which lacks the buffer of `num_buffered` samples."""
+
+    num_reads = 0
+
+    def __init__(self, num_buffered: int = 0) -> None:
+        self.position, self.num_buffered = 0, num_buffered
+
+    def __iter__(self):
+        buffer = []
+        while self.position < 400:
+            Counted.num_reads, self.position = Counted.num_reads + 1, self.position + 1
+            buffer.append(self.position)
+            if len(buffer) > self.num_buffered:  # only every fifth sample shows the buffer
+                yield buffer.pop(-1 if self.position % 5 else 0)
+        self.position = 0
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+@pytest.mark.parametrize("wrap", [lambda data: data, DataLoader, StatefulDataLoader])
+def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap):
+    training = KeptTraining(lambda: wrap(Counted()), train, state_every=10)
+    expected, Counted.num_reads = training.plain(2), 0
+    found = training.until(2, 50)
+    assert Counted.num_reads == 50
+    for fault in (2, 390), (1, None), (2, 403), (2, 790), (2, None):
+        Counted.num_reads = 0
+        found += (steps := training.until(*fault))
+        assert 8 <= Counted.num_reads - len(steps) <= 20
+    assert found == expected
+
+
+def test_an_incomplete_state_is_not_accepted():
+    training = KeptTraining(lambda: Counted(3), train, state_every=10)
+    assert training.until(2, 450) + training.until(2) == training.plain(2)
+    assert training.ways == [0, Way.PASS]
+
+
+def test_a_state_that_cannot_be_kept_gets_a_line_and_does_not_end_the_job(capfd):
+    class Other(Counted):
+        def state_dict(self):
+            raise NotImplementedError("later")
+
+    training = KeptTraining(Other, train)
+    assert training.until(1, 30) + training.until(1) == training.plain(1)
+    assert "cannot keep a state of loader (NotImplementedError: later)" in capfd.readouterr().err
+
+
+def test_a_long_epoch_without_a_state_gets_one_line(capfd, monkeypatch):
+    KeptTraining(sampled, train).until(2)
+    monkeypatch.setattr(kept, "LONG_PASS_S", 0.0)
+    KeptTraining(sampled, train).until(2)
+    assert capfd.readouterr().err.count("would read all batches of this epoch again") == 1
+
+
+@pytest.mark.parametrize("later", [[9, 1, 2, 3], [0, 9, 2, 3], [0, 1, 9, 3], [0, 1]])
+def test_other_batches_are_never_accepted(later):
+    training = KeptTraining(iter([[0, 1, 2, 3], later]).__next__, train)
+    training.until(1, 3)
+    with pytest.raises(ConfigError, match=r"does not repeat its batches.*skipped or repeated"):
+        training.until(1)
+
+
+def test_between_two_epochs_other_batches_only_get_a_line(capfd):
+    starts = itertools.count()
+    training = KeptTraining(lambda: [next(starts), 7], train)
+    assert len(training.until(2) + training.until(3)) == 6
+    assert "Epoch 2 begins with its first batch, but it may have" in capfd.readouterr().err
+
+
+class Growing:
+    width = 1
+
+    def __iter__(self):
+        return (self.width + torch.rand(()) for _ in range(300))
+
+
+def test_a_journal_stays_small_if_each_step_draws_and_assigns():
+    def widen(loader: Any, batch: Any) -> list[Any]:
+        loader.width += 1
+        return train(loader, batch)
+
+    training = KeptTraining(Growing, widen)
+    found = training.until(2, 290)
+    assert len(training.hooks.own_state) < 70_000
+    assert found + training.until(1) + training.until(2) == training.plain(2)
+
+
+def test_a_journal_stays_small_over_many_epochs():
+    training = KeptTraining(LOADERS["a random order"], train)
+    found = training.until(60, 230)
+    assert len(training.hooks.own_state) < 100_000
+    assert found + training.until(60) == training.plain(60)
+
+
+def test_the_last_step_of_an_epoch_may_be_short():
+    def flags(loader: Any, batch: int) -> tuple[int, bool, bool]:
+        return batch, loader.step_due, loader.is_last_batch
+
+    training = KeptTraining(lambda: range(5), flags, accumulate=2)
+    found = training.until(1, 1) + training.until(1)
+    assert found == [(batch, batch in (1, 3, 4), batch == 4) for batch in range(5)]
+
+
+@dataclasses.dataclass
+class Holder:
+    inputs: Any
+
+
+@pytest.mark.parametrize(
+    "batch_of",
+    [
+        lambda n: ["text", str(n)],
+        lambda n: {"x": numpy.full(3, n), "time": time.monotonic()},
+        lambda n: SimpleNamespace(inner=Holder(torch.tensor([n], dtype=torch.bfloat16))),
+        lambda n: torch.full((2, 3, 4, 4), n).to(memory_format=torch.channels_last),
+        lambda n: torch.tensor([0, n]).to_sparse(),
+        lambda n: torch.full((4095, 8), n).index_fill(1, torch.tensor(0), 0),
+    ],
+)
+def test_the_checksum_shows_the_content_of_any_batch(batch_of):
+    first, again, other = (BatchChecksum(batch_of(n)).value() for n in (1, 1, 2))
+    assert first == again != other
+
+
+def test_only_the_plain_classes_of_torch_are_rebuilt_without_a_request():
+    patched = sampled()
+    patched.set_epoch = print
+    others = sampled(Reshuffling), DataLoader(range(8)), Wrapper(sampled()), patched
+    assert kept.is_standard(sampled(), (0, 1)) and not kept.is_standard(sampled(), (0, 2))
+    assert not any(kept.is_standard(loader, (0, 1)) for loader in others)
