@@ -17,6 +17,7 @@ nav:
       - Check a script: start/check.md
   - Guide:
       - Convert a script: guide/script.md
+      - Loaders: guide/loaders.md
       - State and data: guide/state-and-data.md
       - Run a job: guide/running.md
       - What is restored: guide/restored.md

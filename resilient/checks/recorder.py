@@ -29,6 +29,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from resilient.data.contents import checksum_of, leaves_of
+from resilient.data.kept import AnyLoader, KeptLoader, StandIn
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
 from resilient.devices.device import is_capturing
@@ -59,7 +60,7 @@ from resilient.torch_private.tensors import is_dtensor, local_tensor
 NUM_COLUMNS = 7
 """The sketch of a tensor has its norm, and the sums of so many columns."""
 
-_WITHOUT_STATE = (*CODE, DataLoader, set, frozenset)  # the order of a set differs between runs
+_WITHOUT_STATE = (*CODE, DataLoader, StandIn, set, frozenset)  # a set has no fixed order
 _KNOWN_ATTRIBUTES = frozenset({*vars(nn.Module()), "state", "param_groups"})
 """Attributes of modules and optimizers whose content has other roles."""
 _KEPT = Ruling(Fate.REFERENCE, "a replica or a checkpoint has these tensors")
@@ -126,6 +127,7 @@ class Recorder:
     def begin(self, step: int, world_size: int, *, is_exact: bool, has_mesh: bool) -> None:
         """Write the heading."""
         loaders = [its for its in self._objects.values() if isinstance(its, JobLoader)]
+        keeps_loader = any(isinstance(value, KeptLoader) for value in self._objects.values())
         features = {
             "exact=True": is_exact,
             "parallel=": has_mesh,
@@ -143,7 +145,7 @@ class Recorder:
                 its.num_workers and its.source.division.seeds_each_batch for its in loaders
             ),
             not_plain=next((name for name, is_used in features.items() if is_used), ""),
-            is_fixed=bool(shards_in(self._objects)),
+            is_fixed=keeps_loader or bool(shards_in(self._objects)),
         )
         self._write(heading)
 
@@ -229,7 +231,7 @@ class Recorder:
         """Write the fate of each path. `of_rank` has the result of `RankState.fates`."""
         rulings = dict(of_rank)
         for name, value in self._objects.items():
-            if isinstance(value, Replicated) and not isinstance(value, JobLoader):
+            if isinstance(value, Replicated) and not isinstance(value, AnyLoader):
                 continue  # it belongs to the runtime
             if isinstance(value, nn.Module):
                 rulings[f"{name}.parameters()"] = _KEPT

@@ -29,7 +29,7 @@ from resilient.state.settings import differences
 from resilient.state.small.rng import Generators, RandomState
 from resilient.stderr import say
 
-NUM_SHARED = 4
+NUM_SHARED = 2
 """If all ranks have the same batches in so many first steps, this is no chance."""
 
 LONG_PASS_S = 600.0
@@ -54,7 +54,7 @@ def is_own_loader(data: Any, has_arguments: bool) -> bool:
     """
     if isinstance(data, DataLoader):
         return True
-    if has_arguments:
+    if has_arguments or hasattr(type(data), "shape"):  # an array or a table has samples
         return False
     if hasattr(type(data), "__iter__"):
         return isinstance(data, IterableDataset) or not isinstance(data, Dataset)

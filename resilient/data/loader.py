@@ -477,9 +477,9 @@ def _class_of(loader: DataLoader) -> type[DataLoader]:
     kind = type(loader) if is_stateful(loader) else DataLoader
     if type(loader).__iter__ is not kind.__iter__:
         raise ConfigError(
-            f"job.loader() cannot rebuild a {type(loader).__name__}, which has its own __iter__: "
-            "pass it without rebuild=True, exact=True and the options for fewer ranks, or pass its "
-            "data set and its arguments"
+            f"job.loader() cannot rebuild this {type(loader).__name__}, which has its own "
+            "__iter__: pass it without rebuild=True, exact=True and the options for fewer ranks, "
+            "or pass its data set and its arguments"
         )
     return kind
 

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.checks.recorder import Recorder, simplify_layers
+from resilient.data.kept import StandIn, is_own_loader, iterator_of
 from resilient.data.loader import arguments_of
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
@@ -37,6 +38,8 @@ from resilient.state.objects.nested import with_nested
 from resilient.state.objects.optimizers import with_driven
 from resilient.state.small.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
+
+_REBUILDING = ("rebuild", "max_batch_size", "whole_batches", "equal_batches")
 
 
 def divert(trial: Trial, function: Callable[[Any], object], init_process_group: bool) -> None:
@@ -88,18 +91,23 @@ class PlainJob:
     def loader(
         self,
         dataset: Any,
-        batch_size: int | None = 1,
+        batch_size: Any = ...,
         shuffle: bool = False,
         *,
         accumulate: int = 1,
         seed: int = 0,
         **options: Any,
-    ) -> DataLoader:
+    ) -> Any:
+        known = signature(DataLoader.__init__).parameters
+        has_arguments = batch_size is not ... or shuffle or not known.keys().isdisjoint(options)
+        rebuild = any(map(options.get, _REBUILDING))
+        if not rebuild and is_own_loader(dataset, has_arguments):
+            return PlainKeptLoader(dataset, accumulate, self.world_size, lambda: self._epoch)
+        batch_size = 1 if batch_size is ... else batch_size
         if (prefetcher := Prefetcher.find(dataset)) is not None:
             dataset = prefetcher.plain
         if isinstance(dataset, DataLoader):
             dataset, batch_size, options = arguments_of(dataset)
-        known = signature(DataLoader.__init__).parameters
         options = {name: its for name, its in options.items() if name in known}
         state = sys.modules.get("accelerate.state")
         name = "sampler" if options.get("batch_sampler") is None else "batch_sampler"
@@ -130,7 +138,7 @@ class PlainJob:
         objects = adapters.declare(objects)
         for name, wrapped in objects.items():
             value = fabric.unwrap(wrapped)
-            if isinstance(value, DataLoader):
+            if isinstance(value, (DataLoader, PlainKeptLoader)):
                 if value is not wrapped and value.sampler in self._samplers:
                     value.sampler.seed = value.sampler.seed or fabric.global_seed()  # type: ignore[attr-defined]
                 self._follow(value)
@@ -153,15 +161,15 @@ class PlainJob:
     def _follow(self, loader: Any) -> None:
         """Count the steps in the loop over a loader, which Accelerate may have created."""
 
-        def batches(its: Any) -> Iterator[Any]:
-            for batch in iterate(its):
+        def batches(its: Any, iterator: Iterator[Any]) -> Iterator[Any]:
+            for batch in iterator:
                 yield batch
                 if its is loader:
                     self.commit()
                     if self.step >= self._max_steps:
                         return
 
-        iterate = patch(type(loader), "__iter__", lambda _: batches)
+        iterate = patch(type(loader), "__iter__", lambda _: lambda one: batches(one, iterate(one)))
 
     def adapt(self, trainer: Any, **objects: Any) -> None:
         adapters.of_trainer(trainer).observe(trainer, lambda its: self.protect(**its, **objects))
@@ -239,3 +247,32 @@ class PlainLoader(WithPrefetcher, DataLoader):
             yield batch
             self.num_done = number if self.step_due else self.num_done
         self.num_done = 0
+
+
+class PlainKeptLoader(StandIn):
+    """The script's own loader, with the attributes that a script may read from `job.loader`."""
+
+    num_done, batch_weight, step_due, is_at_end = 0, 1.0, True, False
+
+    def __init__(
+        self, iterable: Any, accumulate: int, world_size: int, epoch: Callable[[], int]
+    ) -> None:
+        self.first_world_size, self._accumulate, self._epoch = world_size, accumulate, epoch
+        self.iterable = iterable
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._counted(iterator_of(self.iterable, max(0, self._epoch())))
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        length = None
+        with suppress(TypeError):
+            length = len(self)
+        try:
+            for number, batch in enumerate(batches, 1):
+                self.is_at_end = number == length
+                self.step_due = self.is_at_end or number % self._accumulate == 0
+                yield batch
+                self.num_done = number if self.step_due else self.num_done
+            self.is_at_end = True
+        finally:
+            self.num_done = 0

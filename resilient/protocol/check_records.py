@@ -67,7 +67,7 @@ class Heading(msgspec.Struct, frozen=True):
         has_random_data: the data set or `collate_fn` draws random numbers.
         has_seeded_workers: the loader has data workers, and gives each batch a seed.
         not_plain: a feature of the script that plain torch does not have; "" if there is none.
-        is_fixed: the script protects a `Shard`, so its number of ranks cannot change.
+        is_fixed: the script protects a `Shard` or a kept loader, so its size cannot change.
     """
 
     step: int

@@ -176,7 +176,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     WouldStepTooEarlyLater: "write `if loader.step_due:` before optimizer.step()",
     ZipsTwoStreams: "cannot use iterable data together with another protected loader",
     ProtectsOneOfTwoLoaders: "Pass each loader of the training to job.protect()",
-    ProtectsAKeptDataLoader: "replace DataLoader(...) by job.loader(...)",
+    ProtectsAKeptDataLoader: "before it, and read that loader in the loop",
     ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
     ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",
     ForgetsTheNames: "write job.protect(model=model, optimizer=optimizer, loader=loader)",

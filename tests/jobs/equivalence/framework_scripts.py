@@ -245,7 +245,7 @@ def stream_with_a_shuffle_buffer(job):
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     stream = stream_of_files(*[12] * 8).shuffle(seed=1, buffer_size=10)
-    loader = job.loader(StatefulDataLoader(stream, 4), state_every=5)
+    loader = job.loader(StatefulDataLoader(stream, 4), rebuild=True, state_every=5)
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
@@ -256,7 +256,7 @@ def stream_that_continues_from_its_state(job):
     return fit(job, DDP(net()), loader, loss=loss_of_numbers)
 
 
-@row(needs=DATASETS, refusal="pass the whole data to job.loader()")
+@row(needs=DATASETS, refusal="and read it within job.epochs()")
 def stream_that_the_script_protects(job):
     from datasets.distributed import split_dataset_by_node
 

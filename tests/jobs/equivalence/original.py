@@ -42,14 +42,11 @@ class EveryNth:
         return len(self._whole) // dist.get_world_size()
 
 
-class CountedLoader(DataLoader):
+class Counted:
     """Counts the steps of the job, as the loop of a script for torchrun would."""
 
     step_due, num_done = True, 0
     commit: Callable[[], None]
-
-    def __iter__(self) -> Any:
-        return self._counted(super().__iter__())  # this call draws a seed, so it must not wait
 
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
@@ -57,6 +54,30 @@ class CountedLoader(DataLoader):
                 yield batch
             finally:  # also at a `break`
                 self.commit()
+
+
+class CountedLoader(Counted, DataLoader):
+    def __iter__(self) -> Any:
+        return self._counted(super().__iter__())  # this call draws a seed, so it must not wait
+
+
+class OwnLoader(Counted):
+    """The script's own loader, which the job keeps."""
+
+    def __init__(self, loader: Any, commit: Callable[[], None]) -> None:
+        vars(self).update(own=loader, commit=commit)
+
+    def __iter__(self) -> Any:
+        return self._counted(iter(self.own))
+
+    def __len__(self) -> int:
+        return len(self.own)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.own, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self.own, name, value)
 
 
 class PlainJob:
@@ -73,17 +94,17 @@ class PlainJob:
         register_optimizer_step_post_hook(lambda *_: setattr(self, "_is_step_made", True))
 
     def loader(
-        self, data: Any, batch_size: int = 1, shuffle: bool = False, seed: int = 0, **options: Any
-    ) -> DataLoader:
+        self, data: Any, batch_size: Any = ..., shuffle: bool = False, seed: int = 0, **options: Any
+    ) -> Any:
         for name in ("accumulate", "max_batch_size", "state_every"):
             options.pop(name, None)
+        if options.pop("rebuild", False) and isinstance(data, DataLoader):
+            return type(data)(self._part_of(data.dataset), data.batch_size)
+        if batch_size is ... and not (shuffle or options):
+            return data if _has_accelerator() else OwnLoader(data, self._commit_if_made)
+        batch_size = 1 if batch_size is ... else batch_size
         if _has_accelerator():  # `accelerator.prepare` divides the loader
             return DataLoader(data, batch_size, shuffle, **options)
-        if hasattr(data, "loader"):  # a prefetcher, whose DataLoader has a DistributedSampler
-            data.step_due, data.num_done = True, 0
-            return data
-        if isinstance(data, DataLoader):
-            return type(data)(self._part_of(data.dataset), data.batch_size)
         if isinstance(data, IterableDataset):
             data = self._part_of(data)
         elif "batch_sampler" in options:

@@ -963,7 +963,7 @@ def augmentation_in_workers_and_in_a_prefetcher(job):
     torch.manual_seed(job.rank)
     data = Noisy()
     loader = job.loader(
-        Jitter(DataLoader(data, 4, sampler=DistributedSampler(data), num_workers=2))
+        Jitter(DataLoader(data, 4, sampler=DistributedSampler(data), num_workers=2)), rebuild=True
     )
 
     def before_epoch(epoch):

@@ -134,7 +134,7 @@ def bytes_read() -> int:
 def main(job: resilient.Job, bytes_before: int) -> None:
     settings = Settings(**ARGS.settings)
     its = Training(settings, job.device)
-    loader = job.loader(its.make_loader(), accumulate=settings.accumulate)
+    loader = job.loader(its.make_loader(), accumulate=settings.accumulate, rebuild=True)
     counter = resilient.State(num_steps=0) if settings.counts else None
     job.every(TASK_EVERY, its.evaluate)
     job.protect(model=its.model, optimizer=its.optimizer, loader=loader, counter=counter)
