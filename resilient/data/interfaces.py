@@ -148,6 +148,18 @@ class Hooks(Protocol):
         """Whether a collective reaches other ranks."""
 
     @property
+    def may_resize(self) -> bool:
+        """Whether the loader is protected, and may have to serve another size or another mesh."""
+
+    def keep_size(self, why: str) -> None:
+        """Let the job keep its current size and its mesh from now on, if the loader is protected.
+        Any rank may call this at any time. A job that could have changed its size prints one line.
+
+        Args:
+            why: completes "the job keeps its size, because ...", and says what to change.
+        """
+
+    @property
     def way(self) -> int:
         """The first `journal.Way` to the restored position that no rank has found to be wrong."""
 

@@ -440,6 +440,12 @@ class KeptLoader(StandIn, Replicated):
                 self._journal.end_batches()
             self._hooks.own_state = self._journal.encode()
 
+    def why_fixed(self) -> str:
+        return (
+            "is the script's own pipeline, which divides the data itself. To allow other sizes, "
+            "pass rebuild=True to job.loader(), or pass the data set and a batch size"
+        )
+
     def release(self) -> None:
         if self._journal is not None:
             self._journal.close()

@@ -332,6 +332,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         position = Position(self._hooks.epoch, self._num_taken - 1)
         return f"{self.source.describe(position)} of {name} in epoch {position.epoch}"
 
+    def why_fixed(self) -> str:
+        """Say why this loader can serve no other size, as the rest of a sentence that begins with
+        its name. Return "" if it can, or if only a trial could tell and `may_resize` is false."""
+        return ""
+
     def compare_data(self, has_peers: bool) -> bool:
         """Return whether all ranks seem to have the same data. Only then must the data be the same
         after a fault. Collective. A stream compares its batches instead."""

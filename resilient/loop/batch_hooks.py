@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import torch
 
+from resilient.data.journal import Way
 from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
@@ -21,9 +22,12 @@ from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
-from resilient.loop.context import ProcessContext
+from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.epochs import Epochs, is_left_by_script
 from resilient.loop.steps import StepPhase, Steps
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.anomalies import Rereading
 
 _NUM_WATCHED = 3
 """A pass that gives batches in so many first steps is a part of the training."""
@@ -54,7 +58,8 @@ class BatchHooks:
     ) -> None:
         self.name, self.trains = "", True
         self._steps, self._epochs, self._page = steps, epochs, context.page
-        self._generation_context = generation_context
+        self._context, self._generation_context = context, generation_context
+        self._keeps_size = generation_context.resume_point.precautions.keeps_size
         self._rank_state = context.protected.rank_state
         self._at_first_request, self._verify = at_first_request, verify
         self.number: int | None = None
@@ -89,14 +94,31 @@ class BatchHooks:
     def has_peers(self) -> bool:
         return self._generation_context.has_peers
 
+    # ------------------------------------------------------------ the size of the job
+
+    @property
+    def may_resize(self) -> bool:
+        return self.protected and self._context.may_resize and not self._keeps_size
+
+    def keep_size(self, why: str) -> None:
+        # A job of a fixed size reports this, too, because a standby node may have more slots.
+        if self.protected and not self._keeps_size:
+            generation, line = self._generation_context.generation, why * self.may_resize
+            self._context.client.send(ev.SizeFixed(wire.SELF, generation, line))
+            self._keeps_size = True
+
     # ------------------------------------------------------------ the way to a position
 
     @property
     def way(self) -> int:
-        return 0
+        return self._generation_context.resume_point.precautions.way
 
     def read_again(self, way: int, why: str) -> None:
-        pass
+        # Each request asks for a longer way, so the attempts cannot go on for ever.
+        if way > self.way and not isinstance(self._context.client, NoAgent):
+            then = "leaves the old epochs out" if way == Way.NONE else "reads from further back"
+            line = f"on rank {self._generation_context.rank}, {why}. The job now {then}"
+            self._steps.leave_with(Rereading(self.step, int(way), line))
 
     def show_step(self, step: int | None) -> None:
         self._epochs.shown_step = step

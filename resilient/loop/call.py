@@ -299,6 +299,7 @@ class TrainCall:
         self._check_protectable(objects, has_unnamed)
         self._name_back_end()
         objects = self._with_own_objects(adapters.declare(objects))
+        self._check_loaders_resize()
         self._end_set_up(objects)
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
@@ -441,6 +442,12 @@ class TrainCall:
         if loaders:
             objects[epochs.NAME] = self.epochs
         return objects
+
+    def _check_loaders_resize(self) -> None:
+        """Let the job keep its size if a protected loader can serve no other one."""
+        for hooks in self._batch_hooks:
+            if hooks.protected and (why := hooks.loader.why_fixed()):
+                hooks.keep_size(f"{hooks.name} {why}")
 
     def _compare_data(self) -> None:
         """Say at a start if the ranks have given a protected loader different data. Collective."""

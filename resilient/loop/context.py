@@ -135,6 +135,13 @@ class ProcessContext:
     def page(self) -> Page:
         return self.client.page
 
+    @property
+    def may_resize(self) -> bool:
+        """Whether the user lets the job continue with another size or on another mesh."""
+        parallel = self.parallel or Parallel()
+        has_choice = parallel.min_world_size > 1 or len(parallel.tensor + parallel.pipeline) > 2
+        return bool(self.resizing_option) or (has_choice and not isinstance(self.client, NoAgent))
+
     def check(self, generation: int) -> None:
         """Raise Interrupted if the agent has aborted this generation."""
         if self.client.is_aborted(generation):

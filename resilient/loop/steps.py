@@ -71,7 +71,7 @@ from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import Anomaly, FirstResult
+from resilient.protocol.anomalies import Anomaly, FirstResult, Rereading
 from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
@@ -88,7 +88,7 @@ _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
 
-OwnFinding = Anomaly | FirstResult | Mismatch | ConfigError
+OwnFinding = Anomaly | FirstResult | Rereading | Mismatch | ConfigError
 """A reason to leave the generation that a rank has found in its numbers."""
 
 
@@ -248,6 +248,11 @@ class Steps:
     def is_after_batches(self) -> bool:
         """Whether the script runs the code after the batches of an epoch."""
         return self._after_batches is not None
+
+    @property
+    def follows_empty_pass(self) -> bool:
+        """Whether the batches of a restored epoch have ended before this call has made a step."""
+        return self.phase is StepPhase.AMENDING and self.step > 0 and not self.has_committed
 
     @property
     def has_lost_connection(self) -> bool:

@@ -23,6 +23,7 @@ from contextlib import nullcontext, suppress
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
+from msgspec.structs import replace
 
 from resilient import imports
 from resilient.adapter import registry as adapters
@@ -46,7 +47,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import FirstResult
+from resilient.protocol.anomalies import FirstResult, Rereading
 from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.layout import MeshLayout, choose
@@ -65,7 +66,7 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
-from resilient.setup import starts
+from resilient.setup import roll_backs, starts
 from resilient.setup.first_values import FirstValues
 from resilient.setup.loop_changes import LoopChanges
 from resilient.state.keeping.live import FIRST_STEPS
@@ -909,16 +910,20 @@ class _Worker:
             )
             if not in_collective:
                 self._error = error
+            info = failure.describe(
+                error,
+                harm,
+                in_section=context.interrupted_section_step >= 0,
+                reentered=reentered and not in_collective,
+            )
+            if isinstance(error, NameError) and call is not None and call.steps.follows_empty_pass:
+                empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)
+                info = replace(info, empty_pass=empty)
             report = ev.WorkerFailed(
                 wire.SELF,
                 start.generation,
                 context.step,
-                failure.describe(
-                    error,
-                    harm,
-                    in_section=context.interrupted_section_step >= 0,
-                    reentered=reentered and not in_collective,
-                ),
+                info,
                 in_collective,
                 state_copies,
                 self._persisted_step(),
@@ -943,6 +948,8 @@ class _Worker:
                 return ErrorInfo("", "", mismatch=finding)
             case FirstResult():
                 return ErrorInfo("", "", first_result=finding)
+            case Rereading():
+                return ErrorInfo("", "", rereading=finding)
         return ErrorInfo("", "", anomaly=finding)
 
     def _find_state_copies(self, start: wire.Start) -> tuple[StateCopy, ...]:

@@ -106,13 +106,47 @@ class FirstResult(Struct, frozen=True, tag=True):
         return "repeating the step to verify it"
 
 
+class Rereading(Struct, frozen=True, tag=True):
+    """The request to read the kept loaders from further back. This is no fault.
+
+    Attributes:
+        way: the first `journal.Way` that the next generation may try.
+    """
+
+    step: int
+    way: int
+    why: str
+
+    def __str__(self) -> str:
+        return self.why
+
+
+class EmptyPass(Struct, frozen=True):
+    """A loop over the batches that had no step left after a restore, and so has set no variable.
+
+    Attributes:
+        oldest_on_disk: the step of the oldest checkpoint on disk, if there is one.
+        skipped: see `Spike.earlier`.
+    """
+
+    oldest_on_disk: int | None = None
+    skipped: StepSpans = ()
+
+
+LACKS_VARIABLE = (
+    "the code after the batches reads a variable that only a step sets, but this epoch had no step "
+    "left: keep the value in a protected resilient.State"
+)
+
+
 class Spike(Struct, frozen=True, tag=True):
     """The request of a user to return to an older state, and to skip steps from there.
 
     Attributes:
         step: the step in which it was made.
         target: the job returns to a checkpoint with at most this many steps.
-        steps: those to skip. None of them is before the target.
+        steps: those to skip. None of them is before the target. There are none if the job returns
+            because of an `EmptyPass`.
         earlier: the steps that the training skips already. An older checkpoint may lack them.
         is_new: the script has just made it, so it counts against `--max-skips`.
     """
@@ -135,6 +169,8 @@ class Spike(Struct, frozen=True, tag=True):
         )
 
     def __str__(self) -> str:
+        if not self.steps:
+            return f"{LACKS_VARIABLE}. The job returns to an older checkpoint, and skips nothing"
         return f"a roll-back to step {self.target} or before was requested"
 
 
@@ -142,7 +178,7 @@ Anomaly: TypeAlias = Poison | WrongStep | Spike
 
 
 class Precautions(Struct, frozen=True, omit_defaults=True):
-    """The orders that follow from the anomalies of a job so far.
+    """The orders that follow from what the ranks have found so far.
 
     Attributes:
         watch_until: the ranks watch each step until they have committed this many.
@@ -152,6 +188,8 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         spike: the request for which this generation returns to an older step.
         unreachable_step: a roll-back has found no usable checkpoint up to this step, or -1.
         is_at_limit: the job has reached `--max-skips`, so a further roll-back ends it.
+        way: the largest `Rereading.way` since the last committed step.
+        keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
     """
 
     watch_until: int = 0
@@ -161,6 +199,8 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
     spike: Spike | None = None
     unreachable_step: int = -1
     is_at_limit: bool = False
+    way: int = 0
+    keeps_size: bool = False
 
     @property
     def all_skipped(self) -> StepSpans:

@@ -150,6 +150,18 @@ class WorkerStepped(Message, frozen=True):
     step: int
 
 
+class SizeFixed(Message, frozen=True):
+    """The worker has found that the script works only with the size and the mesh of its generation.
+    A node reports this for only one of its workers.
+
+    why: the reason and the advice, for people. It is "" if the user has allowed no other size.
+    """
+
+    worker: Worker
+    generation: int
+    why: str = ""
+
+
 class WorkerInterrupted(Message, frozen=True):
     """The worker has left its train function because of an abort, and waits."""
 
@@ -182,7 +194,7 @@ class WorkerFailed(Message, frozen=True):
         """The kind of fault that this is."""
         if self.error.mismatch is not None:
             return FaultKind.CORRUPTED
-        if self.error.anomaly or self.error.first_result:
+        if self.error.finding is not None:
             return FaultKind.ANOMALY
         if self.error.ends_process:
             return FaultKind.DEVICE
@@ -458,6 +470,7 @@ Event = (
     | WorkerJoined
     | WorkerRestored
     | WorkerStepped
+    | SizeFixed
     | WorkerInterrupted
     | WorkerFailed
     | WorkerFinished

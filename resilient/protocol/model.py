@@ -18,7 +18,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
-from resilient.protocol.anomalies import Anomaly, FirstResult, Precautions, StepSpans
+from resilient.protocol.anomalies import (
+    Anomaly,
+    EmptyPass,
+    FirstResult,
+    Precautions,
+    Rereading,
+    StepSpans,
+)
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.ranks import (
     MAX_RANKS,
@@ -172,6 +179,8 @@ class ErrorInfo(Struct, frozen=True):
         checkpoint: the error came from this checkpoint, and not from the script.
         anomaly: the rank has left the train function because it has found wrong numbers.
         first_result: it has left in order to compute its step again.
+        rereading: it has left because a kept loader has not repeated its batches.
+        empty_pass: the error is a NameError that has followed such a pass.
     """
 
     type_name: str
@@ -186,11 +195,13 @@ class ErrorInfo(Struct, frozen=True):
     checkpoint: BadCheckpoint | None = None
     anomaly: Anomaly | None = None
     first_result: FirstResult | None = None
+    rereading: Rereading | None = None
+    empty_pass: EmptyPass | None = None
 
     @property
-    def finding(self) -> Mismatch | Anomaly | FirstResult | None:
+    def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:
         """The numbers because of which the rank has left, without an exception of the script."""
-        return self.mismatch or self.anomaly or self.first_result
+        return self.mismatch or self.anomaly or self.first_result or self.rereading
 
     @property
     def ends_process(self) -> bool:
@@ -815,6 +826,16 @@ class Config(Struct, frozen=True):
     def start_s(self) -> float:
         """The time in which a process is expected to start."""
         return self.start_timeout_s or START_S
+
+    def fixed_to(self, plan: Plan) -> Config:
+        """Return the options of a job that keeps the size of this plan."""
+        return replace(
+            self,
+            min_world_size=plan.world_size,
+            replace=True,
+            min_nodes=plan.num_nodes,
+            max_nodes=self.max_nodes if plan.mesh else plan.num_nodes,  # a mesh leaves nodes idle
+        )
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range, or if the timeouts are not in order."""

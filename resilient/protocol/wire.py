@@ -252,6 +252,7 @@ FromWorker = Union[
     events.WorkerJoined,
     events.WorkerRestored,
     events.WorkerStepped,
+    events.SizeFixed,
     events.WorkerInterrupted,
     events.WorkerFailed,
     events.WorkerFinished,

@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.protocol.anomalies import Spike, StepSpans, describe_steps, has_steps
+from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
 from resilient.state.places.checkpoint_files import read_regular, steps_in
@@ -65,6 +65,16 @@ def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
             f"{describe_steps(late)}. Add --roll-back {point.step - late[0][0]} to return to an "
             "older one, or name only later steps"
         )
+
+
+def describe_empty_pass(
+    protected: Protected, options: CheckpointOptions | None
+) -> EmptyPass | None:
+    """Return what the leader needs for a roll-back after such a pass; None if the storage fails."""
+    with suppress(CheckpointError):
+        on_disk = steps_in(options.directory) if options else []
+        return EmptyPass(min(on_disk, default=None), protected.skipped.steps)
+    return None
 
 
 class RollBacks:

@@ -55,6 +55,9 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 poison step=40     its state is not finite; "persisted w0 poison=40": that of a write
     failed w0 wrong=1 step=36    this step has given a NaN, which began on rank 1
     failed w0 first step=36      the ranks want to compute this step again
+    failed w0 way=1 step=36      a kept loader needs this way
+    failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
+    fixed w0                     its loader allows no other size
 
 A file is complete: an effect that is not listed fails it. `python -m tests.scenarios.scenario
 FILE...` prints files with what happens now; look at every line before you keep it.
@@ -71,7 +74,15 @@ from typing import Any
 from msgspec.structs import fields, replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import FirstResult, Poison, Precautions, WrongStep, describe_steps
+from resilient.protocol.anomalies import (
+    EmptyPass,
+    FirstResult,
+    Poison,
+    Precautions,
+    Rereading,
+    WrongStep,
+    describe_steps,
+)
 from resilient.protocol.model import (
     BadCheckpoint,
     Config,
@@ -130,6 +141,7 @@ def show_precautions(precautions: Precautions) -> str:
     text = f"; watches until {precautions.watch_until}" * bool(precautions.watch_until)
     text += f"; copies {precautions.wrong_step}" * (precautions.wrong_step >= 0)
     text += f"; skips {describe_steps(precautions.skipped)}" * bool(precautions.skipped)
+    text += f"; way {precautions.way}" * bool(precautions.way)
     first = precautions.first_result
     return text + (f"; verifies {first.step}" if first else "")
 
@@ -301,6 +313,11 @@ def _error(line: Line) -> ErrorInfo:
         return ErrorInfo("", "", anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
     if "first" in line.words:
         return ErrorInfo("", "", first_result=FirstResult(line.number("step"), (1, 1, 1), 0))
+    if way := line.number("way"):
+        return ErrorInfo("", "", rereading=Rereading(line.number("step"), way, "other batches"))
+    if "empty" in line.words:
+        empty = EmptyPass(line.number("oldest"))
+        return ErrorInfo("builtins.NameError", "train.py:7", empty_pass=empty)
     name = line.options.get("error", "builtins.ValueError")
     harm = Harm[line.options.get("harm", "none").upper()]
     where = line.options.get("at", "train.py:7")
@@ -431,6 +448,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "stepped": lambda line, state: ev.WorkerStepped(
         line.worker(), _generation(line, state), line.number("step")
     ),
+    "fixed": lambda line, state: ev.SizeFixed(line.worker(), _generation(line, state)),
     "interrupted": _leaving(ev.WorkerInterrupted),
     "failed": _leaving(ev.WorkerFailed),
     "finished": _leaving(ev.WorkerFinished),

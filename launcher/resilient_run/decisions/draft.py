@@ -267,6 +267,7 @@ class DecisionDraft:
             newer = frozenset(key for key in self.state.errors_seen if key[0] >= step)
             self.set_generation(stepped=True)
             self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
+            self.set(precautions=replace(self.state.precautions, way=0))
             self.why(f"step {step - 1} is committed in this generation")
             self._end_roll_back()
 
@@ -280,7 +281,8 @@ class DecisionDraft:
             skipped = joined_steps(state.precautions.skipped, spike.steps, spike.earlier)
             self.set(precautions=replace(state.precautions, skipped=skipped))
             self.set(roll_back=None, num_skips=state.num_skips + spike.is_new)
-            self.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
+            if spike.steps:
+                self.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
 
     def know_progress(self, joined: ev.NodeJoined) -> None:
         """Note the newest step that a node knows of. If no other node has reported this step, it

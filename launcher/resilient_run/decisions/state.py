@@ -446,6 +446,7 @@ class JobState(Durable, frozen=True):
     the reports of the nodes (job/failover.py).
 
     Attributes:
+        config: the options of the user, or the result of `Config.fixed_to` after `SizeFixed`.
         wait: what the job waits for; None while it simply trains.
         plan: the plan of the current generation. In FORMING, it is the intended plan of generation
             0.

@@ -17,6 +17,7 @@ from typing import Any, TextIO
 
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import LACKS_VARIABLE
 from resilient.protocol.model import (
     ErrorInfo,
     FaultKind,
@@ -110,6 +111,7 @@ class Console:
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
         self._tell_faults(before, decision, _step_of(event, max(after.committed_step, step)))
+        self._tell_data(before, event, decision)
         self._tell_hang(before, decision)
         self._tell_skipped(decision)
         for recovery in self._summarizer.recoveries:
@@ -168,6 +170,15 @@ class Console:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")
 
+    def _tell_data(self, before: JobState, event: ev.Event, decision: Decision) -> None:
+        """Print what a rank has found about its loader, unless this is the reason of an abort."""
+        old, new = before.precautions, decision.state.precautions
+        if isinstance(event, ev.SizeFixed) and event.why and new.keeps_size > old.keeps_size:
+            self.say(decision.reason)
+        is_abort = before.phase is not Phase.STOPPING and decision.state.phase is Phase.STOPPING
+        if isinstance(event, ev.WorkerFailed) and new.way > old.way and not is_abort:
+            self.say(f"step {event.step}: {event.error.rereading}")
+
     def _tell_hang(self, before: JobState, decision: Decision) -> None:
         """Print where the ranks hang before one is killed. Their root cause is decided later."""
         kills = any(isinstance(effect, ev.KillWorker) for effect in decision.effects)
@@ -210,8 +221,10 @@ class Console:
         if known is None or (known.type_name, known.frame) != (error.type_name, error.frame):
             message = error_message(error)
             what = "the same error again" if (message, error.frame) == self._last_error else message
+            is_explained = error.empty_pass is not None and what == message
             self._last_error = message, error.frame
-            self.say(f"step {step}: {who} raised {what} ({error.frame})")
+            why = f", because {LACKS_VARIABLE}" * is_explained
+            self.say(f"step {step}: {who} raised {what} ({error.frame}){why}")
         self._error = self._error or (who, error)
 
     def _show_traceback(self) -> None:

@@ -320,7 +320,8 @@ class Summarizer:
             self._apply(effect, record)
         self._advance(event, record)
         is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
-        if is_left and self.open is None and self.ended_s is None:
+        reads_again = isinstance(event, ev.WorkerFailed) and event.error.rereading is not None
+        if is_left and not reads_again and self.open is None and self.ended_s is None:
             self._begin(now_s)  # for others, that stand by
 
     # ------------------------------------------------------------ faults

@@ -635,7 +635,7 @@ class WorkerPool:
             case ev.WorkerJoined(has_device=True):
                 self._see(message)
                 self.rehearsals.note_devices()
-            case ev.WorkerJoined() | ev.Persisted():
+            case ev.WorkerJoined() | ev.SizeFixed() | ev.Persisted():
                 self._see(message)
             case ev.WorkerRestored():
                 self.rank_pages.restored(process.worker)

@@ -19,6 +19,7 @@ class Hooks:
     protected = trains = True
     has_unused_batch = is_after_batches = has_peers = False
     step = way = 0
+    may_resize, why_fixed = True, ""
 
     def __init__(self) -> None:
         self.epoch, self.own_state = 0, b""
@@ -52,6 +53,9 @@ class Hooks:
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self.update = update
+
+    def keep_size(self, why: str) -> None:
+        self.may_resize, self.why_fixed = False, self.why_fixed or why
 
     def read_again(self, way: int, why: str) -> None:
         self.way = way

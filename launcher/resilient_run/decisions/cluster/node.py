@@ -80,6 +80,7 @@ _ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.WorkersStill, ev.TimePassed, ev.
 _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
 """A node without a lease stops at the first of these events."""
 
+_OF_ONE_RANK = (ev.WorkerStepped, ev.SizeFixed)
 _WITH_STEP = (*_FAULTS, ev.WorkerStepped, ev.WorkerInterrupted, ev.WorkerFinished)
 """Events that say how many steps a worker has committed."""
 
@@ -657,11 +658,11 @@ def _writers_probed(state: NodeState, event: nm.WritersProbed, now_s: float) -> 
 
 def _enqueue(state: NodeState, event: ev.Event) -> NodeState:
     """Add a report to the outbox. A step is reported for one rank only, because no rank commits a
-    step alone."""
+    step alone. The same holds for a fixed size."""
     outbox = state.outbox
-    if isinstance(event, ev.WorkerStepped):
-        stepped = (r.event for r in outbox.reports if isinstance(r.event, ev.WorkerStepped))
-        if any((its.generation, its.step) == (event.generation, event.step) for its in stepped):
+    if isinstance(event, _OF_ONE_RANK):
+        earlier = (r.event for r in outbox.reports if isinstance(r.event, _OF_ONE_RANK))
+        if any(replace(other, worker=event.worker) == event for other in earlier):
             return state
     report = Report(outbox.next_number, event)
     return state.with_outbox(reports=(*outbox.reports, report), next_number=report.number + 1)

@@ -396,9 +396,14 @@ def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
         return before  # `--max-skips` limits the roll-backs
     if state.has_anomaly or is_repeating:
         return before  # each step can be wrong only twice before the job draws a conclusion
-    if state.leaving_nodes & state.plan.nodes:
-        return before  # the generation has ended on request
-    return before + (not needs_new_process)
+    return before + (not needs_new_process and not _has_ended_on_request(state))
+
+
+def _has_ended_on_request(state: JobState) -> bool:
+    """Return whether a node leaves, or a loader needs the next of its few ways."""
+    assert state.plan is not None
+    has_longer_way = state.precautions.way > state.plan.resume_point.precautions.way
+    return has_longer_way or bool(state.leaving_nodes & state.plan.nodes)
 
 
 def _is_crash(fault: Fault) -> bool:

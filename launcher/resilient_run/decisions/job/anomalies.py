@@ -14,7 +14,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import FirstResult, Poison, Spike, WrongStep, joined_steps
+from resilient.protocol.anomalies import (
+    FirstResult,
+    Poison,
+    Rereading,
+    Spike,
+    WrongStep,
+    joined_steps,
+)
 from resilient.protocol.model import FaultKind, Outcome, Phase
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
@@ -51,12 +58,24 @@ def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
     if any(its.kind in (FaultKind.ANOMALY, FaultKind.CORRUPTED) for its in state.recovery.faults):
         return  # the result comes from a wrong state
     draft.set(precautions=replace(state.precautions, first_result=result))
-    draft.set_generation(pause_reason=state.generation.pause_reason or str(result))
+    _end_without_fault(draft, str(result))
+
+
+def note_rereading(draft: DecisionDraft, rereading: Rereading) -> None:
+    """Let all ranks take the longer way, because a loader may use collectives."""
+    before = draft.state.precautions
+    draft.set(precautions=replace(before, way=max(before.way, rereading.way)))
+    _end_without_fault(draft, str(rereading))
+
+
+def _end_without_fault(draft: DecisionDraft, reason: str) -> None:
+    state = draft.state
+    draft.set_generation(pause_reason=state.generation.pause_reason or reason)
     # A rank on another node may have seen the closed connections before this report has come.
     faults = (its for its in state.recovery.faults if its.kind is not FaultKind.COLLECTIVE)
     draft.set_recovery(faults=tuple(faults))
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, str(result))
+        abort(draft, reason)
 
 
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:

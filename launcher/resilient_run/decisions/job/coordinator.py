@@ -65,7 +65,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
    deaths in each slot, and the generations without progress. A failure whose code does not run
    again counts as repeated at any later step, so a job that keeps skipping code is never done.
-10. No plan has fewer ranks than the user allows (`JobState.min_world_size`).
+10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
+    no plan has another size or another mesh.
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
     holds is on disk.
 12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
@@ -111,6 +112,7 @@ from resilient_run.decisions.job import (
     machines,
     records,
     slow_remedies,
+    spikes,
 )
 from resilient_run.decisions.job.ending import note_written
 from resilient_run.decisions.job.orders import (
@@ -462,6 +464,19 @@ def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
         draft.set(parallel=parallel)
 
 
+def _size_fixed(draft: DecisionDraft, event: ev.SizeFixed) -> None:
+    """Continue as a job of a fixed size, whatever the options allow."""
+    state = draft.state
+    if state.plan is None or state.precautions.keeps_size or not state.is_current(event.generation):
+        return
+    precautions = replace(state.precautions, keeps_size=True)
+    draft.set(precautions=precautions, config=state.config.fixed_to(state.plan))
+    what = "mesh" if state.plan.mesh else "size"
+    draft.why(f"the job keeps its {what}" + (event.why and f", because {event.why}"))
+    if state.phase is Phase.RUNNING:
+        staff(draft)
+
+
 # The handlers below take a set of ranks, because many ranks of a generation report the same event.
 
 RanksHandler = Callable[[DecisionDraft, Any, Ranks], None]
@@ -581,6 +596,11 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         return
     if event.error.first_result is not None:
         anomalies.note_first_result(draft, event.error.first_result)
+        return
+    if event.error.rereading is not None:
+        anomalies.note_rereading(draft, event.error.rereading)
+        return
+    if (empty := event.error.empty_pass) and spikes.note_empty_pass(draft, event, empty):
         return
     if event.error.anomaly is not None:
         anomalies.note_anomaly(draft, event)
@@ -891,6 +911,8 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _no,          _no,          _no,          _no,          _restored,    _no),
     ev.WorkerStepped: _row(
         _no,          _stepped,     _stepped,     _stepped,     _stepped,     _no),
+    ev.SizeFixed: _row(
+        _no,          _size_fixed,  _size_fixed,  _size_fixed,  _size_fixed,  _no),
     ev.WorkerFinished: _row(
         _finished,    _finished,    _finished,    _finished,    _finished,    _left_closed),
     ev.WorkerInterrupted: _row(

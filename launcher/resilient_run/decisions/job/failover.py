@@ -131,7 +131,10 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         close(draft, *ended, has_returned=inputs.scripts_go_on)
     elif plan is not None:
         draft.do(ev.OpenStore(plan.generation + 1))
-    events = (*_changes_of_nodes(state, here, same, dead), *backlog, *lost)
+    # The loss of a node can lead to the next plan at once, which must already keep the size.
+    fixed = [event for event in backlog if isinstance(event, ev.SizeFixed)]
+    rest = [event for event in backlog if not isinstance(event, ev.SizeFixed)]
+    events = (*fixed, *_changes_of_nodes(state, here, same, dead), *rest, *lost)
     return Resumed(draft.state, tuple(draft.effects), events)
 
 
@@ -142,6 +145,7 @@ def _inherited(
     if published is None:
         return JobState(config, managed=managed)
     durable, plan = published.archive or Durable(managed=managed), published.plan
+    config = config.fixed_to(plan) if durable.precautions.keeps_size else config
     generation = GenerationState(now_s, durable.committed_step)
     return JobState(
         config, plan=plan, parallel=plan.parallel, generation=generation, **asdict(durable)

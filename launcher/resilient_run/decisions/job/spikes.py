@@ -6,6 +6,9 @@ one. If there is none, the job gives the roll-back up, and the hidden checkpoint
 
 **The steps count as skipped only when a generation has committed a step after the return.** Rank 0
 has set the newer checkpoints aside by then. `DecisionDraft.count_step` ends the roll-back.
+
+The job also rolls back by itself after an `EmptyPass`, so that the script makes the last step of
+the epoch again. It skips nothing then.
 """
 
 from __future__ import annotations
@@ -15,12 +18,17 @@ from functools import reduce
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Spike
-from resilient.protocol.model import FaultKind, Outcome, Phase
+from resilient.protocol.anomalies import EmptyPass, Spike
+from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
+from resilient.protocol.ranks import bit
+from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
 from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.state import RollBack
+from resilient_run.decisions.state import JobState, RollBack
+
+_RETURN = "return"
+"""The kind of the entries in `errors_seen` that count the returns after an `EmptyPass`."""
 
 
 def note_spike(draft: DecisionDraft, event: ev.WorkerFailed, spike: Spike) -> None:
@@ -29,6 +37,35 @@ def note_spike(draft: DecisionDraft, event: ev.WorkerFailed, spike: Spike) -> No
         draft.fault(FaultKind.ANOMALY, event.worker, spike.step, error=event.error)
     if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         abort(draft, str(spike))
+
+
+def note_empty_pass(draft: DecisionDraft, event: ev.WorkerFailed, empty: EmptyPass) -> bool:
+    """Take the error as the request for a roll-back, if this can help. Return whether it can."""
+    state, step, error = draft.state, event.step, event.error
+    spike = Spike(step, step - 1, (), empty.skipped, is_new=False)
+    if any(fault.anomaly == spike for fault in state.recovery.faults):
+        return True
+    if (step, error.type_name, error.frame) in state.errors_seen:
+        return False  # it has also come when the script had made the step
+    # A fault that comes each time after these batches would let the job return for ever.
+    number = sum(key[:2] == (step, _RETURN) for key in state.errors_seen)
+    is_futile = number >= state.config.max_generations_without_progress
+    if is_futile or not _is_reachable(state, spike.target, empty.oldest_on_disk):
+        return False
+    draft.set(errors_seen=state.errors_seen | {(step, _RETURN, str(number))})
+    note_spike(draft, replace(event, error=ErrorInfo("", "", anomaly=spike)), spike)
+    return True
+
+
+def _is_reachable(state: JobState, target: int, oldest_on_disk: int | None) -> bool:
+    """Return whether a checkpoint is old enough. The job never gives up all those on disk."""
+    if target <= state.precautions.unreachable_step:
+        return False
+    if oldest_on_disk is not None:
+        return oldest_on_disk <= target
+    copies = (copy for node in state.nodes for copy in state.memory_of(node))
+    older = tuple(copy for copy in copies if copy.distance and copy.step <= target)
+    return choose_copies([(bit(0), older)]) is not None
 
 
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:

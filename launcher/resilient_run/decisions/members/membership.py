@@ -137,6 +137,8 @@ class _Draft:
 
     def _free_ranks(self) -> Iterator[int]:
         """Return the ranks of dropped slots, and then ranks beyond those of the last plan."""
+        if self.state.precautions.keeps_size and self.state.parallel is None:
+            return iterate(self.dropped)  # a new node may have more slots than the lost one
         first = max(self.last.world_size, (self.filled | self.waiting).bit_length())
         return itertools.chain(iterate(self.dropped), itertools.count(first))
 

@@ -28,10 +28,9 @@ def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ())
     num_nodes = chosen.num_nodes + len(coming)
     size = chosen.world_size + sum(node.num_slots for node in coming)
     if 0 < num_nodes < config.min_nodes:
-        return (
-            f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes} "
-            "(--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
-        )
+        hint = " (--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
+        hint = waits.KEEPS_SIZE if state.precautions.keeps_size else hint
+        return f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes}{hint}"
     if size < state.min_world_size:
         minimum = f"{state.min_world_size}{waits.hint(state)}"
         return f"{size} ranks can continue, but the minimum is {minimum}"

@@ -79,6 +79,9 @@ def needs_mesh(state: JobState) -> bool:
 def allowed(state: JobState) -> Parallel | Refusal | None:
     """Return what the train function and the options allow together; None if there is no mesh."""
     parallel, config = state.parallel, state.config
+    if parallel is not None and state.plan is not None and state.precautions.keeps_size:
+        pp, dp, tp = state.plan.mesh or (1, state.plan.world_size, 1)
+        return Parallel((tp,), (pp,), parallel.shard_data, pp * dp * tp, max_replicas=dp)
     least = config.min_world_size or 1
     # The first mesh may leave slots idle, and so may a mesh on fewer nodes that the user allows.
     if config.min_nodes == config.max_nodes and state.plan and state.plan.first_world_size:
@@ -104,6 +107,8 @@ def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()
     if isinstance(parallel, Parallel):
         ready = (slot for slot, _ in _ready(state, chosen))
         found = fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
+        if isinstance(found, Refusal) and state.precautions.keeps_size:
+            return "the job must keep its mesh, which does not fit on the remaining slots"
         return found.reason if isinstance(found, Refusal) else ""
     return parallel.reason
 

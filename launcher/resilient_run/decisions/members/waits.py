@@ -12,6 +12,7 @@ from resilient.protocol.ranks import full
 from resilient_run.decisions.state import Ending, JobState
 
 MAX_NAMED_NODES = 3
+KEEPS_SIZE = " (the loader of the script allows no other size)"
 
 
 def for_nodes(
@@ -41,6 +42,8 @@ def for_nodes(
 
 def hint(state: JobState) -> str:
     """Name the options that allow fewer ranks, as the end of a sentence."""
+    if state.precautions.keeps_size:
+        return KEEPS_SIZE
     if state.config.min_world_size is not None or not state.config.replace:
         return ""
     return " (--min-world-size, --nnodes MIN:MAX or --replace no would allow fewer ranks)"

@@ -1,0 +1,42 @@
+"""What a kept loader asks of the leader: a fixed size, a longer way, and an older checkpoint."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.harness import Run, assert_same_state
+
+JOB = {"script": Path(__file__).with_name("kept_script.py"), "num_ranks": 2}
+
+
+def ways(run: Run) -> list[tuple[int, int]]:
+    return [(plan.resume_point.step, plan.resume_point.precautions.way) for plan in run.plans()]
+
+
+def test_the_job_keeps_its_size_reads_again_and_repeats_the_end_of_an_epoch(launch, unbroken):
+    options = "--replace=no", "--memory-checkpoint-every=5"
+    run = launch(*options, arguments=("--die",), **JOB).wait()
+    assert run.code == 0 and {plan.world_size for plan in run.plans()} == {2}, run.text()
+    *first, (older_step, _) = ways(run)
+    assert first == [(0, 0), (17, 0), (17, 2)] and 0 < older_step < 17, run.text()
+    lines = [line for line in run.stderr.splitlines() if not line.startswith(" ")]
+    for words in ("keeps its size", "reads from further back", "resilient.State"):
+        assert sum(words in line for line in lines) == 1, run.text()
+    assert "Traceback" not in run.stderr and not run.effects("SkipSteps"), run.text()
+    assert_same_state(run, fixed := unbroken(**JOB))
+    assert "size" not in fixed.stderr, fixed.text()
+
+
+@pytest.mark.slow
+def test_a_start_from_disk_reads_again_without_a_fault(launch, unbroken, tmp_path):
+    options = f"--checkpoint-dir={tmp_path / 'saved'}", "--new-processes", "--spares=0"
+    stopped = launch(*options, arguments=("--fsdp", "--stop=13"), **JOB).wait()
+    assert stopped.code == 75, stopped.text()
+    fewer = launch(*options, arguments=("--fsdp",), **JOB | {"num_ranks": 1}).wait()
+    assert fewer.code == 2 and "divides the data itself" in fewer.stderr, fewer.text()
+    run = launch(*options, arguments=("--fsdp",), **JOB).wait()
+    assert run.code == 0 and ways(run) == [(13, 0), (13, 2)], run.text()
+    assert "recovered in" not in run.stderr and "Traceback" not in run.stderr, run.text()
+    assert_same_state(run, unbroken("--fsdp", **JOB))
