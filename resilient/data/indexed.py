@@ -106,7 +106,11 @@ class _Pass:
             )
             for place, microbatch in enumerate(microbatches)
         ]
-        return GlobalBatch(microbatches, unit, is_last, seed, runs, sizes), requests
+        is_ragged = dealer.cuts and not self.is_even and any(map(self._is_ragged, rounds))
+        return GlobalBatch(microbatches, unit, is_last, seed, runs, sizes, is_ragged), requests
+
+    def _is_ragged(self, index: int) -> bool:
+        return len({len(self.shard(shard)[index]) for shard in range(self.dealer.num_shards)}) > 1
 
     def _deal(self, rounds: range) -> tuple[int, list[tuple[Microbatch, float, Any]]]:
         """Return the weight of a round, and each whole batch with its size and its indices."""
@@ -252,6 +256,7 @@ class Indexed:
         return Dealer(
             division.num_shards, num_replicas, division.batch_size or 1, is_whole,
             division.equal_batches, division.max_batch_size, division.size_multiple,
+            division.is_summed,
         )  # fmt: skip
 
     def _length(self, dealer: Dealer) -> int:

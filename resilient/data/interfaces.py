@@ -22,6 +22,8 @@ class Division:
         exact: the argument of `@resilient.train`.
         is_shared: each replica has several ranks, which must all get the same batches.
         size_multiple: with `equal_batches`, this number divides the size of each local batch.
+        is_summed: see `Dealer`.
+        fills_steps: the last step of iterable data is padded to `accumulate` rounds.
     """
 
     batch_size: int | None
@@ -36,6 +38,8 @@ class Division:
     equal_batches: bool = False
     is_shared: bool = False
     size_multiple: int = 1
+    is_summed: bool = False
+    fills_steps: bool = False
 
     @property
     def num_shards(self) -> int:
@@ -44,9 +48,9 @@ class Division:
 
     @property
     def seeds_each_batch(self) -> bool:
-        """Whether the random numbers of data workers must not depend on the rank, because a whole
-        batch can move to another rank, or because several ranks get it."""
-        return self.needs_step_due or self.is_shared
+        """Whether the random numbers of data workers must not depend on the rank, because the
+        bits must not, or because several ranks get the same batch."""
+        return self.exact or self.is_shared
 
     @property
     def needs_step_due(self) -> bool:
@@ -197,6 +201,9 @@ class Hooks(Protocol):
 
     def end_pass(self) -> None:
         """Handle the end of an iterator that has no batch left."""
+
+    def ask_after_end(self) -> None:
+        """Handle a further request to such an iterator. The script may have made a step since."""
 
     def abandon_pass(self) -> None:
         """Handle the end of an iterator that the script has dropped, for example with `break`."""

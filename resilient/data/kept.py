@@ -20,7 +20,7 @@ from typing import Any
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from resilient.data.journal import END, Journal, Opened, OtherBatches, ReadError, Reads, Way
-from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, check_numbers
+from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.state.gather import gather_distinct, gather_words
@@ -169,7 +169,7 @@ class KeptLoader(StandIn, Replicated):
             return self._evaluation(iterator_of(self.iterable, 0))
         # Torch draws a seed in this call, and not at the first batch.
         opened = [] if self.num_done or self._is_looping else [self._journal.open()]
-        return map(_raise_if_failed, self._batches(opened))
+        return map(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
 
     def _evaluation(self, batches: Iterator[Any]) -> Iterator[Any]:
         self._hooks.begin_pass()

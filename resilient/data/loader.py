@@ -14,7 +14,9 @@ ranks of a replica get the same local batches.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
@@ -33,10 +35,13 @@ from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
+from resilient.stderr import say
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _OTHER_SAMPLES = "data has other samples or another order"
+_NAME_THE_LOSS = 'pass normalization="step" to job.loader(). normalization="batch" hides this line'
+_EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens of padding"
 
 READ_TWICE = (
     "the script reads the protected loader a second time in the same epoch. Read it once in each "
@@ -79,6 +84,34 @@ class LoaderContext(NamedTuple):
     world_size: int = 1
 
 
+class Normalization(Enum):
+    """The samples or tokens over which a script or a framework averages the loss.
+
+    Attributes:
+        BATCH: those of one local batch.
+        RANK: those of all local batches that this rank has in the optimizer step.
+        STEP: those of all ranks in the optimizer step. The loss is then multiplied by the number
+            of ranks.
+    """
+
+    BATCH = "batch"
+    RANK = "rank"
+    STEP = "step"
+
+
+class PassIterator(Iterator[Any]):
+    """The batches of one pass. Unlike a generator, it notices the requests after its end."""
+
+    def __init__(self, batches: Iterator[Any], hooks: Hooks) -> None:
+        self._batches, self._hooks = batches, hooks
+
+    def __next__(self) -> Any:
+        with suppress(StopIteration):
+            return next(self._batches)
+        self._hooks.ask_after_end()
+        raise StopIteration
+
+
 class Wrapper(Protocol):
     """The changes that Accelerate makes to a loader."""
 
@@ -100,8 +133,6 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     evaluation may have a collective.
 
     Attributes:
-        batch_weight: number of samples for which the current batch counts. It is 0 for padding,
-            which a rank gets if it has fewer batches in a step than another rank.
         is_at_end: the loop has received the last global batch of the epoch.
         seed: the argument of `Job.loader`.
         source: turns the position into batches.
@@ -118,6 +149,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         max_batch_size: int | None = None,
         whole_batches: bool = False,
         equal_batches: bool = False,
+        normalization: str | None = None,
         num_replicas: int | None = None,
         seed: int = 0,
         state_every: int = 100,
@@ -153,11 +185,13 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             super().__init__(dataset, batch_size, **options)
         except ValueError as error:
             raise ConfigError(f"job.loader(): {error}") from None
-        self.seed = seed
+        self.seed, self._normalization = seed, normalization_of(normalization, context.exact)
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
         division = Division(
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
             context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
+            is_summed=self._normalization is Normalization.STEP,
+            fills_steps=context.exact or isinstance(self, FrameworkLoader),
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
         self._pin = (
@@ -186,7 +220,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if num_replicas is None and (saved := self._saved_size(context.saved)):
             self.source.division = replace(division, global_batch_size=saved)
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
-        self.batch_weight, self.is_at_end = 0.0, False
+        self._batch_weight, self._knows_padding, self.is_at_end = 0.0, False, False
+        self._is_first_of_replica = context.is_first_of_replica
+        self._said: set[str] = set()
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self.wrapper: Wrapper | None = None
         self.prefetcher = prefetcher
@@ -208,6 +244,13 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         """The number of replicas on which each local batch has `batch_size` samples. It stays the
         same if the job is stopped, and later continues with another number of ranks."""
         return self.source.division.num_shards
+
+    @property
+    def batch_weight(self) -> float:
+        """Number of samples for which the current batch counts. It is 0 for padding, which a rank
+        gets if it has fewer batches in a step than another rank."""
+        self._knows_padding = True
+        return self._batch_weight
 
     @property
     def step_due(self) -> bool:
@@ -236,7 +279,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if self.wrapper is not None and (batches := self.wrapper.evaluation()):
             return batches
         self._draw_seed()
-        return self._batches() if self.wrapper is None else self.wrapper.wrap(self._batches())
+        batches = self._batches() if self.wrapper is None else self.wrapper.wrap(self._batches())
+        return PassIterator(batches, self._hooks)
 
     def _draw_seed(self) -> None:
         """Draw the seed of the data workers, as each iterator of torch does, also without data
@@ -258,15 +302,15 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             raise ConfigError(READ_TWICE)
         try:
             for position, batch in self._global_batches():
+                weighted = self._weighted(batch, self._normalization)
                 for index, microbatch in enumerate(batch.microbatches):
                     data = self.source.load(position, microbatch)
-                    hooks.begin_microbatch(batch, index)
-                    self.batch_weight = (
-                        batch.sizes[index] if batch.sizes else microbatch.num_samples
-                    )
+                    hooks.begin_microbatch(weighted, index)
+                    self._batch_weight = batch.sizes[index]
                     self._is_step_due = index == len(batch.microbatches) - 1
                     yield data if self._reads_ahead else self._place(data)
                 self._check_asked()
+                self._name_padding(batch)
         except GeneratorExit:
             hooks.abandon_pass()
             raise
@@ -294,6 +338,53 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         """Pin the batch and pass it through the prefetcher, if the script has asked for that."""
         data = self._pin(data)
         return data if self.prefetcher is None else self.prefetcher.apply(data)
+
+    def _weighted(self, batch: GlobalBatch, normalization: Normalization | None) -> GlobalBatch:
+        """Return a step with the weights for this kind of loss. None: it is probably a mean."""
+        division, is_iterable = self.source.division, isinstance(self.source, Stream)
+        if normalization is Normalization.STEP:
+            return batch.with_weight(1.0, division.num_replicas)
+        weights = [microbatch.num_samples for microbatch in batch.microbatches]
+        if batch.is_ragged and not division.replica:
+            self._say_once(
+                "the ranks join batches of different sizes, so a short one weighs less than on the "
+                "first number of ranks. whole_batches=True of job.loader() avoids this"
+            )
+        if normalization is Normalization.RANK:
+            weight = max(weights) if is_iterable else sum(weights) / len(weights)
+            return batch.with_weight(weight, batch.num_samples)
+        if normalization is None and not division.replica and self._is_uneven(batch):
+            advice = _EXACT_TOKENS if division.exact else _NAME_THE_LOSS
+            self._say_once(
+                "the job now weights the batches, and assumes that the loss is the mean of one "
+                f"batch. If it is divided by the tokens of all ranks, {advice}"
+            )
+        return batch
+
+    def _is_uneven(self, batch: GlobalBatch) -> bool:
+        """Return on replica 0, which has the largest share, whether real batches get a factor."""
+        division = self.source.division
+        if isinstance(self.source, Stream):  # the shards of any other replica may end
+            return division.num_replicas != division.num_shards
+        shares = (part.num_samples * division.num_replicas for part in batch.microbatches)
+        return not all(math.isclose(share, batch.num_samples) for share in shares)
+
+    def _name_padding(self, batch: GlobalBatch) -> None:
+        """Say so if the script has counted the tokens of padding. Only it can leave them out."""
+        division = self.source.division
+        if not division.is_summed or self._knows_padding or all(batch.sizes):
+            return
+        # With map-style data, the last replica has padding if any one has.
+        if isinstance(self.source, Stream) or division.replica == division.num_replicas - 1:
+            self._say_once(
+                'a batch was padding, and with normalization="step" its samples have counted '
+                "twice: mask all labels of a batch if loader.batch_weight is 0"
+            )
+
+    def _say_once(self, line: str) -> None:
+        if self._hooks.protected and self._is_first_of_replica and line not in self._said:
+            self._said.add(line)
+            say(line)
 
     def _check_asked(self) -> None:
         """Check that the script reads `step_due` if it must.
@@ -510,25 +601,19 @@ def _check_division(division: Division, is_iterable: bool) -> None:
         raise ConfigError("with batch_sampler=, pass whole_batches=True instead of max_batch_size=")
 
 
+def normalization_of(name: str | None, exact: bool) -> Normalization | None:
+    """Return the meaning of this argument of `Job.loader`, or raise ConfigError."""
+    if name not in (None, "batch", "step"):
+        raise ConfigError(f'normalization must be "batch" or "step", not {name!r}')
+    if exact and name == "step":
+        raise ConfigError(f'with exact=True, remove normalization="step", {_EXACT_TOKENS}')
+    return None if name is None else Normalization(name)
+
+
 def check_numbers(**numbers: int | None) -> None:
     for name, value in numbers.items():
         if value is not None and (type(value) is not int or value < 1):
             raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")
-
-
-class Normalization(Enum):
-    """The samples or tokens over which a framework averages the loss.
-
-    Attributes:
-        BATCH: those of one local batch.
-        RANK: those of all local batches that this rank has in the optimizer step.
-        STEP: those of all ranks in the optimizer step. The framework then multiplies the loss by
-            the number of ranks.
-    """
-
-    BATCH = "batch"
-    RANK = "rank"
-    STEP = "step"
 
 
 class FrameworkLoader(JobLoader):
@@ -579,13 +664,6 @@ class FrameworkLoader(JobLoader):
 
     def begin_backward(self, normalization: Normalization = Normalization.BATCH) -> None:
         """Set the weight for the gradients of the next backward pass."""
-        batch = self._batch
-        assert batch is not None
-        own = batch.microbatches
-        if normalization is not Normalization.BATCH:
-            weight = sum(microbatch.num_samples for microbatch in own) / len(own)
-            if normalization is Normalization.STEP:
-                weight, batch = 1.0, batch._replace(num_samples=self.source.division.num_replicas)
-            own = tuple(microbatch._replace(counts_for=weight) for microbatch in own)
-        self._hooks.begin_microbatch(batch._replace(microbatches=own), self._num_begun)
+        assert self._batch is not None
+        self._hooks.begin_microbatch(self._weighted(self._batch, normalization), self._num_begun)
         self._num_begun += 1

@@ -10,7 +10,8 @@ the ranks add up their samples at each step, in one small all-reduce. They also 
 ahead, because the job must know which step is the last one of the epoch.
 
 An epoch lasts until all shards have ended. A shard that has ended begins again, and its batches are
-padding. They are real and varied, so they do no harm to the statistics of BatchNorm.
+padding. They are real and varied, so they do no harm to the statistics of BatchNorm. Each real
+batch of a shard has the same weight, whatever its size is, and however many shards have ended.
 
 The ranks share a `_Record` of each shard, from which any rank can take the shard over. They
 exchange records only when a shard has saved its position, or has ended.
@@ -72,6 +73,7 @@ class _Sums(NamedTuple):
         num_records: number of shards with a new record.
         mismatch: not 0 if two ranks have read different samples from the same shard.
         checksum, next_checksum: of the first batch of each shard in this step, and in the next one.
+        num_ragged: number of microbatches that join batches of different sizes.
     """
 
     num_samples: int = 0
@@ -80,6 +82,7 @@ class _Sums(NamedTuple):
     mismatch: int = 0
     checksum: int = 0
     next_checksum: int = 0
+    num_ragged: int = 0
 
 
 class Stream:
@@ -117,6 +120,7 @@ class Stream:
         self._encoded = b""  # the records as one value, which a commit need not copy
         self._checksums: dict[str, int] = {}  # of the newest step and the next one, by position
         self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
+        self._num_rounds = division.accumulate  # of the newest step
         self._filler: ShardBatch | None = None  # the padding of a rank without any data
         self._is_checked = False
 
@@ -147,24 +151,34 @@ class Stream:
     def batch(self, position: Position) -> GlobalBatch | None:
         division = self.division
         by_shard, sums = self._read_checked(position)
-        batches = [batch for its in by_shard for batch in its]
         if not sums.num_samples:
             if not position.num_before:
                 raise ConfigError(f"the data of job.loader() is empty in epoch {position.epoch}")
             return None
-        groups = zip(*by_shard, strict=True) if self._joins else ([batch] for batch in batches)
-        self._contents = [[batch for batch in group if batch] for group in groups]
-        sizes = [sum(batch.num_samples for batch in group) for group in self._contents]
-        sizes += [0] * (self.num_per_step - len(sizes))
+        num_rounds = division.accumulate
+        if not sums.num_unfinished and not division.fills_steps:
+            longest = max(record.length or 0 for record in self._records.values())
+            num_rounds = longest - position.num_before * division.accumulate
+        self._contents = self._grouped([batches[:num_rounds] for batches in by_shard])
+        self._num_rounds, size = num_rounds, self.num_per_step // division.accumulate * num_rounds
+        groups = self._contents + [[]] * (size - len(self._contents))
         first = self._numbers.start * division.accumulate
         runs = runs_of(division.num_replicas, division.num_shards) if division.exact else ()
         return GlobalBatch(
-            tuple(Microbatch(first + i, i, i + 1, size) for i, size in enumerate(sizes)),
-            sums.num_samples / division.accumulate,
+            tuple(Microbatch(first + i, i, i + 1, len(group)) for i, group in enumerate(groups)),
+            division.num_shards,
             not sums.num_unfinished,
             batch_seed(division.seed, *position),
             tuple(run * division.accumulate for run in runs),
+            tuple(sum(batch.num_samples for batch in group) for group in groups),
+            is_ragged=sums.num_ragged > 0,
         )
+
+    def _grouped(self, by_shard: list[list[ShardBatch | None]]) -> list[list[ShardBatch]]:
+        """Return the real batches of each microbatch of this replica."""
+        alone = ([batch] for batches in by_shard for batch in batches)
+        groups = zip(*by_shard, strict=True) if self._joins else alone
+        return [[batch for batch in group if batch] for group in groups]
 
     def _read_checked(self, position: Position) -> tuple[list[list[ShardBatch | None]], _Sums]:
         """Return the batches of each shard of this replica, and the sums over all replicas.
@@ -225,6 +239,7 @@ class Stream:
             new = _Record(saved or old.saved, shard.length if has_ended else old.length)
             if new != old:
                 records[number] = new
+        sizes = ({batch.num_samples for batch in group} for group in self._grouped(by_shard))
         sums = _Sums(
             sum(batch.num_samples for batches in by_shard for batch in batches if batch),
             sum(ahead is not None for ahead in aheads),
@@ -232,6 +247,7 @@ class Stream:
             mismatch,
             _checksum_of(numbers, [batches[0] for batches in by_shard]),
             _checksum_of(numbers, aheads),
+            sum(len(joined) > 1 for joined in sizes),
         )
         return by_shard, sums, records
 
@@ -315,11 +331,11 @@ class Stream:
     def _padding(self, position: Position, place: int) -> ShardBatch:
         """Return a batch for a microbatch whose shard has ended."""
         accumulate = self.division.accumulate
-        number = self._numbers.start + place // accumulate
+        number = self._numbers.start + place // self._num_rounds
         length = self._records[number].length if self._numbers else 0
         if not length:
             return self._first_batch()
-        index = (position.num_before * accumulate + place % accumulate) % length
+        index = (position.num_before * accumulate + place % self._num_rounds) % length
         spare = self._spares.setdefault(number, OpenShard(number))
         batch = spare.read(position.epoch, index, Saved(), self._read_options())
         return batch or self._first_batch()

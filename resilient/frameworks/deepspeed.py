@@ -11,6 +11,7 @@ process runs it twice.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 import deepspeed
@@ -218,7 +219,7 @@ def _is_quantized(engine: Any) -> bool:
 
 def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
     """Raise ConfigError if the engine would carry gradients into the next epoch. No state has
-    these."""
+    these. Iterable data gets padding instead."""
     size = engine.gradient_accumulation_steps()
     if engine._is_gradient_accumulation_boundary is not None:  # the script ends the steps itself
         return
@@ -238,6 +239,8 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
                 f"{name} may end within an accumulation of DeepSpeed, whose gradients a fault "
                 f"would lose: pass accumulate={size} to job.loader()"
             )
+        else:
+            loader.source.division = replace(loader.source.division, fills_steps=True)
 
 
 def _check_other(name: str, value: Any) -> None:

@@ -20,6 +20,7 @@ collectives of several modules would not have the same order on all ranks.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -42,7 +43,7 @@ from resilient.gradients.weights import LossWeights
 from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.ddp import bypass_reducer
-from resilient.torch_private.tensors import fsdp_modules
+from resilient.torch_private.tensors import count_nodes, fsdp_modules
 
 
 class Gradients:
@@ -73,6 +74,9 @@ class Gradients:
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
         self._weights = LossWeights(generation_context.replica[1])
+        self._share: float | None = None  # the weight of the newest microbatch of this step
+        self._num_nodes = -1  # of autograd, when the loop got this microbatch
+        self._has_named_weight = False
         self._self_checks: list[SelfCheck] = []
         self._seed: int | None = None  # with `exact`: the seed of the step in progress
         self._untrained: list[tuple[str, nn.Parameter]] = []  # nobody averages their gradients
@@ -209,12 +213,42 @@ class Gradients:
 
     # ------------------------------------------------------------ in a step
 
+    @property
+    def has_run(self) -> bool:
+        """Whether the script seems to have trained on the newest microbatch."""
+        return count_nodes() != self._num_nodes and not self._weights.is_unused
+
+    def name_lost_weight(self, batch: GlobalBatch, index: int) -> None:
+        """Say once if this microbatch replaces a weight that no backward pass has used.
+
+        A backward pass does not show its batch, and the script may have left the last one out.
+        """
+        share = batch.microbatches[index].num_samples / batch.num_samples
+        last, self._share = self._share, share
+        if last is None or self._has_named_weight or self.has_run:
+            return
+        if self._exact and index:
+            effect = "the bits depend on the number of ranks. Train on each batch at once"
+        elif not math.isclose(last, share):
+            effect = (
+                "it gets the wrong weight. Train on each batch at once, or divide the loss by the "
+                'tokens of all ranks and pass normalization="step" to job.loader()'
+            )
+        else:
+            return
+        self._has_named_weight = True
+        say(
+            f"rank {self._generation_context.rank} has taken a batch before the backward pass of "
+            f"the last one. If the script trains on that one later, {effect}"
+        )
+
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         microbatch = batch.microbatches[index]
         self._weights.weigh(microbatch.num_samples, batch.num_samples)
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
+        self._num_nodes = count_nodes()
         if self._exact:
             self._seed = batch.seed
             set_seed(mix(batch.seed, microbatch.number))
@@ -259,6 +293,7 @@ class Gradients:
         for reducer in self._reducers:
             reducer.settle()
         self._weights.settle()
+        self._share = None
         self._end_microbatches()
 
     def _end_microbatches(self) -> None:

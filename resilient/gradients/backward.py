@@ -45,6 +45,7 @@ class BackwardHooks:
         self.ids = frozenset(map(id, self._params))
         self._is_open = False  # a backward pass that counts has begun, and is not complete
         self._backward = -1  # autograd's number of the newest backward pass
+        self._before_step = -1  # this number at the first microbatch of the step
         self._seen = bytearray(len(self._params))  # 1: the gradient has arrived
         self._earlier: list[nn.Parameter] = []  # have gradients of earlier microbatches
         self._handles = [
@@ -55,7 +56,10 @@ class BackwardHooks:
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         self._is_open = False  # an exception may have interrupted the last backward pass
-        self._earlier = [param for param in self._params if param.grad is not None] if index else []
+        if not index:
+            self._before_step, self._earlier = self._backward, []
+        elif self._backward != self._before_step:  # else the script reads ahead, and may clear them
+            self._earlier = [param for param in self._params if param.grad is not None]
 
     def flush(self, optimizer: torch.optim.Optimizer) -> None:
         """Complete the gradients. Every rank calls this before a protected optimizer steps."""

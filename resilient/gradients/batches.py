@@ -56,6 +56,8 @@ class GlobalBatch(NamedTuple):
             rank are padding.
         sizes: the real number of samples for which each microbatch counts, if its weight has
             another unit.
+        is_ragged: some rank joins batches of different sizes. One factor for the joined batch
+            cannot give each of them the same weight.
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -64,6 +66,12 @@ class GlobalBatch(NamedTuple):
     seed: int
     runs: tuple[int, ...] = ()
     sizes: tuple[float, ...] = ()
+    is_ragged: bool = False
+
+    def with_weight(self, weight: float, num_samples: float) -> GlobalBatch:
+        """Return this step with the same weight for all microbatches of this rank."""
+        own = tuple(microbatch._replace(counts_for=weight) for microbatch in self.microbatches)
+        return self._replace(microbatches=own, num_samples=num_samples)
 
 
 @dataclass(frozen=True)
@@ -77,6 +85,8 @@ class Dealer:
             samples of the round are used twice if that is necessary.
         max_microbatch: the largest microbatch. With fewer ranks, each rank gets more microbatches.
         size_multiple: with `is_equal`, this number divides the size of each microbatch.
+        is_summed: the script adds up the losses of the samples, so none can count for a fraction.
+            A microbatch may then have a single sample, and one that repeats another is padding.
     """
 
     num_shards: int
@@ -86,6 +96,7 @@ class Dealer:
     is_equal: bool = False
     max_microbatch: int | None = None
     size_multiple: int = 1
+    is_summed: bool = False
 
     @property
     def cuts(self) -> bool:
@@ -155,15 +166,18 @@ class Dealer:
         for run in range(num_runs):
             begin, end = run_of(run, num_runs, stop - start)
             same = numbers[slice(*run_of(run, num_runs, per_round))]
-            weight = (end - begin) / len(same)
-            microbatches += [Microbatch(i, start + begin, start + end, weight) for i in same]
+            counted = same[:1] if self.is_summed else same
+            weight = (end - begin) / len(counted)
+            microbatches += [
+                Microbatch(i, start + begin, start + end, weight * (i in counted)) for i in same
+            ]
         return tuple(microbatches)
 
     @property
     def _smallest(self) -> int:
         """The smallest microbatch if the round has enough samples. If a microbatch may have at most
         three samples, some shares cannot be cut into parts of at least two."""
-        return min(2, self.batch_size) if (self.max_microbatch or 4) >= 4 else 1
+        return 1 if self.is_summed or (self.max_microbatch or 4) < 4 else min(2, self.batch_size)
 
 
 def run_of(rank: int, world_size: int, num_microbatches: int) -> tuple[int, int]:

@@ -3,9 +3,8 @@
 DDP and FSDP2 average over the ranks, and give each rank the same weight. But the microbatches can
 have different sizes. So the gradient of each parameter is first multiplied by a factor. For a
 microbatch with n of the N samples of the global batch, and w ranks, this factor is w * n / N. The
-sum over all microbatches is then the gradient of the whole batch. Padding gets the factor 0. As
-long as all microbatches have the size that the script has asked for, the factor is 1, and no
-gradient has a hook.
+sum over all microbatches is then the gradient of the whole batch. Padding gets the factor 0. On
+the first number of ranks, each real batch has the factor 1, and no gradient has a hook.
 
 The factor cannot be applied to the gradients of module outputs instead. If one module used the
 output of another one, the parameters of the latter would get the factor twice.
@@ -31,6 +30,7 @@ class LossWeights:
 
     def __init__(self, world_size: int) -> None:
         self._factor, self._world_size = 1.0, world_size
+        self._has_scaled = False  # since the last call of `weigh`
         self._handles: list[Any] = []
         self._weighed: dict[int, Any] = {}  # id of a parameter -> the object that has its hook
         self._waiting: list[tuple[nn.Parameter, bool]] = []  # without a hook yet, with `is_stage`
@@ -56,6 +56,11 @@ class LossWeights:
             if part is module or isinstance(part, FSDPModule):
                 self._handles.append(part.register_forward_pre_hook(hook))
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether hooks still wait for the first gradient with the newest weight."""
+        return bool(self._weighed) and self._factor != 1.0 and not self._has_scaled
+
     def weigh(self, num_samples: float, num_global: float) -> None:
         """Set the weight for the next backward pass.
 
@@ -63,7 +68,7 @@ class LossWeights:
             num_samples: number of samples in the microbatch.
             num_global: number of samples in the global batch.
         """
-        share = self._world_size * num_samples
+        share, self._has_scaled = self._world_size * num_samples, False
         self._factor = 1.0 if share == num_global else share / num_global
         while self._factor != 1.0 and self._waiting:
             param, is_stage = self._waiting.pop()
@@ -92,6 +97,7 @@ class LossWeights:
         """Return the gradient, multiplied by the factor."""
         if self._factor == 1.0 or grad is None:
             return grad
+        self._has_scaled = True
         # A product of a DTensor itself would first add up partial sums over the ranks, and a
         # product with 0 would not remove infinite values.
         local = local_tensor(grad)

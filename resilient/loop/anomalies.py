@@ -146,7 +146,7 @@ class Anomalies:
             self._gradients = LocalGradients(self._modules, self._see_gradient)
 
     def _see_gradient(self, name: str, gradient: Tensor) -> Tensor:
-        if self._steps.sections.is_running or is_capturing(self._device):
+        if self._steps.is_in_section or is_capturing(self._device):
             return gradient
         gradient = self._context.injector.spoil(gradient, self._context.step)
         if self._watch is not None:

@@ -168,8 +168,12 @@ class BatchHooks:
     def end_pass(self) -> None:
         if self.protected:
             self._epochs.has_ended_pass = True
-            self._steps.end_batches()
+            self._steps.end_pass()
             self._verify_state()
+
+    def ask_after_end(self) -> None:
+        if self.protected:
+            self._steps.end_late_step()
 
     def abandon_pass(self) -> None:
         steps = self._steps
@@ -265,6 +269,8 @@ class BatchHooks:
                 "optimizer.step() was called too early, because more batches belong to this step: "
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
+        if self.protected:
+            self._steps.gradients.name_lost_weight(batch, index)
         if self.trains:
             self._steps.gradients.begin_microbatch(batch, index)
 

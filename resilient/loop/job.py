@@ -133,6 +133,7 @@ class Job:
         max_batch_size: int | None = None,
         whole_batches: bool = False,
         equal_batches: bool = False,
+        normalization: str | None = None,
         num_replicas: int | None = None,
         seed: int = 0,
         state_every: int = 100,
@@ -173,13 +174,18 @@ class Job:
             equal_batches: give all ranks batches of the same size, and do not weight them. This is
                 for a forward pass or a loss with a collective. On another number of ranks, a few
                 samples of each step may then be used twice.
+            normalization: how the loss is averaged, which matters on another number of ranks.
+                "batch" is the mean of one batch, and the job weights the gradients. "step" is a sum
+                that you multiply by `world_size`, and divide by the tokens of all ranks in the
+                step. Nothing is weighted then, so mask the labels if `loader.batch_weight` is 0.
+                None means "batch", and one line says so when it matters.
             num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
                 the data has this number of shards. By default, it is the number of ranks with
                 which the job began. With 1, a kept loader may give all ranks the same batches.
             seed: the seed for the order of the samples, and for all random numbers in iterable
-                data. Data workers draw what they draw under torchrun, unless batches keep their
-                size on fewer ranks, or a replica has several ranks. They use this seed then. With
-                `exact=True`, it is the seed for all random numbers of a step.
+                data. Data workers draw what they draw under torchrun, unless a replica has several
+                ranks. They use this seed then. With `exact=True`, it is the seed for all random
+                numbers of a step.
             state_every: number of steps after which the job saves the `state_dict()` of a kept
                 loader or of iterable data. A recovery reads the batches since then again.
             options: other arguments of a `DataLoader`. A `sampler` or `batch_sampler` with the
@@ -209,6 +215,7 @@ class Job:
             max_batch_size=max_batch_size,
             whole_batches=whole_batches,
             equal_batches=equal_batches,
+            normalization=normalization,
             num_replicas=num_replicas,
             seed=seed,
             state_every=state_every,

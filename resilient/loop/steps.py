@@ -28,6 +28,10 @@ An epoch can also end when its last step is committed already: the script leaves
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
 which changes the committed step afterwards; see sections.py.
 
+**The end of a loader does not end a step.** A script that reads a short group of batches ahead
+meets this end before its optimizer step. Another script never makes that step. So the section
+begins in both cases, and is abandoned if the step is made after all; see `end_pass`.
+
 If the generation is aborted, a call first commits the step that is made, and then raises
 `Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
 first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
@@ -135,7 +139,10 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
         StepPhase.AMENDING: "the script leaves the loop before the optimizer step",
     },
     StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is committed"},
-    StepPhase.AMENDING: {StepPhase.STEPPING: "the epoch ends, and the section changes the step"},
+    StepPhase.AMENDING: {
+        StepPhase.STEPPING: "the epoch ends, and the section changes the step",
+        StepPhase.LAST_STEP: "the script makes the step within which the loader has ended",
+    },
     StepPhase.ENDED: {},
 }
 """For each phase, the phases that can follow, and why. ENDED can follow every phase."""
@@ -203,6 +210,8 @@ class Steps:
         self._device, self._protected = device, context.protected
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
         self._num_extensions = 0  # see MAX_BATCHES_IN_STEP
+        self._is_late = False  # the loader of this epoch has ended within a step
+        self._has_cut_round = False  # the last batch of the newest round had no optimizer step
         self._has_prepared = False  # an optimizer was about to step since the last commit
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
@@ -242,7 +251,16 @@ class Steps:
     @property
     def is_skipped(self) -> bool:
         """Whether the job leaves out the batch of the step in progress; see keeping/skips.py."""
-        return self._context.step in self._protected.skipped and not self.sections.is_running
+        return self._context.step in self._protected.skipped and not self.is_in_section
+
+    @property
+    def is_in_section(self) -> bool:
+        """Whether a section runs, which cannot turn out to be a part of a step."""
+        return self.sections.is_running and not self._may_reopen
+
+    @property
+    def _may_reopen(self) -> bool:
+        return self._is_late and self.phase is StepPhase.AMENDING
 
     @property
     def is_after_batches(self) -> bool:
@@ -337,6 +355,11 @@ class Steps:
 
     def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self.rounds is not None
+        if self.is_after_batches and self._has_cut_round:
+            raise ConfigError(
+                "with diloco=, the end of the loader ends the round, so optimizer.step() comes too "
+                "late: pass accumulate=, and read no further batch once loader.step_due is true"
+            )
         self.rounds.has_stepped = True
         self.gradients.flush(optimizer)
 
@@ -544,6 +567,7 @@ class Steps:
                 "a CUDA graph would replay optimizer.step() without the job: capture only the "
                 "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
             )
+        self._reopen()
         if self._context.step == 0 or self.is_after_batches:
             self._count_uncommitted()
         if not self.gradients.flush(optimizer):
@@ -602,6 +626,7 @@ class Steps:
         if self.rounds is not None and self.rounds.num_batches:
             self.check()
             self.others_may_commit()
+            self._has_cut_round = not self.rounds.has_stepped
             with self.clock.waiting():
                 self.rounds.end()
 
@@ -615,6 +640,8 @@ class Steps:
             Interrupted: the generation was aborted.
         """
         self.begin_call()
+        if self._may_reopen and (always or self.is_made):
+            self._reopen()
         if (always or self.is_made) and not self.is_after_batches:
             if self.phase is StepPhase.LAST_STEP:
                 self._hold()
@@ -645,14 +672,8 @@ class Steps:
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
-        if self.step < 2 and not self._protected.live.has_gradients():
+        if self.step < 2 and not (self.gradients.has_run and self._protected.live.has_gradients()):
             self.with_untrained_batch.add(self.step)
-        if ends_epoch and self._may_name_gradients and self._protected.live.has_gradients():
-            self._may_name_gradients = False
-            say(
-                "an epoch ends with gradients that no optimizer has used. If the next step needs "
-                "them, a fault there loses them: call optimizer.step() after the last batch, too"
-            )
 
     def _check_endless_step(self, *, ends_epoch: bool) -> None:
         """Leave the generation if the script would leave out all further batches.
@@ -763,8 +784,33 @@ class Steps:
         """Handle the end of the code before the batches."""
         self._move(StepPhase.STEPPING)
 
+    def end_pass(self) -> None:
+        """Handle the end of a protected loader, which may come within a step."""
+        if not self.is_after_batches and not self.is_made:
+            self._is_late = bool(self.pending or self._num_extensions)
+        self.end_batches()
+
+    def _reopen(self) -> None:
+        """Return to the step within which the loader has ended, if there is one."""
+        if self._may_reopen:
+            assert self._after_batches is not None
+            self._after_batches.leave()
+            self._after_batches = None
+            self._move(StepPhase.LAST_STEP)
+            # An evaluation may follow without any call, and an abort cannot commit this step.
+            self._context.client.is_interruptible = True
+
+    def end_late_step(self) -> None:
+        """Hold the step within which the loader has ended, if the script has made it."""
+        if self._is_late and (self.is_made or self.phase is StepPhase.HELD):
+            self.end_step()
+            self._is_late = False
+            self.run_between_steps()
+
     def end_batches(self) -> None:
         """Handle the beginning of the code after the batches. A second call does nothing."""
+        if self._may_reopen and self.is_made:  # a gradient scaler has skipped the optimizer
+            self._reopen()
         if self.is_after_batches:
             return
         self.end_round()
@@ -777,6 +823,7 @@ class Steps:
 
     def _hold(self) -> None:
         """Keep the step that is made from being committed before the end of the epoch."""
+        self._context.client.is_interruptible = False
         try:
             self.votes.before_optimizer()  # if no optimizer has stepped
             self._close_step()
@@ -792,6 +839,14 @@ class Steps:
             advance: moves the protected position in the data to the next epoch.
         """
         self.end_batches()
+        self.end_late_step()
+        if self._is_late and self._may_name_gradients and self._protected.live.has_gradients():
+            self._may_name_gradients = False
+            say(
+                "an epoch ends with gradients that no optimizer has used. If the next step needs "
+                "them, a fault there loses them: call optimizer.step() after the last batch, too"
+            )
+        self._is_late = False
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()

@@ -59,6 +59,7 @@ NEEDED: Names = {
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
     "_is_cow_tensor _set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
     "_storage_Use_Count",
+    "torch:_C._autograd": "_get_sequence_nr",
     "torch:_C._functorch": "is_functorch_wrapped_tensor",
     "torch.autograd:Variable._execution_engine": "queue_callback",
     "torch.utils._python_dispatch:": "is_traceable_wrapper_subclass",

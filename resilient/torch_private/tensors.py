@@ -306,6 +306,9 @@ def scaler_state(scaler: torch.amp.GradScaler) -> dict[str, Any]:
 
 # ---------------------------------------------------------------- the backward pass
 
+count_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
+"""Return the number of autograd nodes that this thread has created."""
+
 current_backward: Callable[[], int] = torch._C._current_graph_task_id
 """Return the number of the backward pass that calls this hook. A nested one has its own number."""
 

@@ -50,6 +50,7 @@ class Hooks:
         pass
 
     begin_microbatch = end_pass = abandon_pass = loaded = show_step = withdraw_end = _ignore
+    ask_after_end = _ignore
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self.update = update

@@ -380,3 +380,21 @@ def test_all_ranks_divide_the_order_of_rank_0(tmp_path):
     torch.manual_seed(0)
     whole = joined(DataLoader(range(20), 4, shuffle=True, collate_fn=list))
     assert run_ranks(tmp_path, 2, with_seeds_of_their_own) == [whole[::2], whole[1::2]]
+
+
+@pytest.mark.parametrize("masks", [False, True])
+@pytest.mark.parametrize("more", [{}, {"max_batch_size": 2}, {"whole_batches": True}], ids=str)
+def test_a_sum_over_all_ranks_has_each_sample_once_or_is_named(more, masks, capfd):
+    """The last round has three samples."""
+    found, factors = [], set()
+    for rank in range(2):
+        hooks, options = Hooks(), {"num_replicas": 3, "normalization": "step", "collate_fn": list}
+        hooks.begin_microbatch = lambda step, index: factors.add(
+            2 * step.microbatches[index].num_samples / step.num_samples
+        )
+        loader = make_loader(range(15), 4, hooks, rank=rank, world_size=2, **options, **more)
+        assert loader.step_due
+        found += joined(batch for batch in loader if not masks or loader.batch_weight)
+    is_right = masks or not more
+    assert factors == {1} and (sorted(found) == list(range(15))) == is_right
+    assert capfd.readouterr().err.count("a batch was padding") == (not is_right)

@@ -140,7 +140,7 @@ def test_a_shard_that_has_ended_gives_varied_padding_and_the_last_step_is_announ
         ([0, 0, 10], 1), ([1, 0, 0], 0), ([2, 0, 10], 1),
         ([0, 0, 12], 1), ([1, 0, 2], 0), ([2, 0, 0], 0),
     ]  # fmt: skip
-    assert [batch.num_samples for batch in hooks.batches] == [3, 3, 3, 3, 3, 2, 1]
+    assert [batch.num_samples for batch in hooks.batches] == [3] * 7
     assert [batch.is_last for batch in hooks.batches] == [False] * 6 + [True]
 
 
@@ -156,14 +156,15 @@ def samples(shard: int, num_shards: int, epoch: int) -> Any:
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])
-def test_the_samples_of_several_shards_are_collated_together(accumulate, expected):
+def test_the_samples_of_several_shards_are_collated_together(accumulate, expected, capfd):
     """So the script needs no `step_due`, and a `collate_fn` that pads sees the whole batch."""
     hooks = Hooks()
     loader = stream(samples, hooks, batch_size=MICROBATCH, accumulate=accumulate)
     seen = [(batch.tolist(), loader.batch_weight) for batch in loader]
-    assert seen[:7] == [(batch, len(batch)) for batch in map(joined, expected[:7])]
-    assert [weight for _, weight in seen[7:]] == [0] * (accumulate - 1)
-    assert accumulate * sum(batch.num_samples for batch in hooks.batches) == 14 + 9 + 11
+    assert seen == [(batch, len(batch)) for batch in map(joined, expected[:7])]
+    weights = [part.num_samples for batch in hooks.batches for part in batch.microbatches]
+    assert weights == [3, 3, 3, 3, 3, 2, 1]
+    assert capfd.readouterr().err.count("join batches of different sizes") == 1
 
 
 class Count(IterableDataset):

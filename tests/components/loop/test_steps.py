@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import islice
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -228,3 +230,48 @@ def test_the_code_before_the_batches_changes_the_model_only_once():
         for x in DATA.split(4):
             train_on(x, plain, optimizer)
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("ending", ["optimizer", "scaler", "skip"])
+def test_the_end_of_the_loader_does_not_end_a_step(ending):
+    seen = []
+    with Process().enter() as job:
+        model, scaler = nn.Linear(4, 4), torch.amp.GradScaler("cpu")
+        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(DATA, 4)
+        job.every(2, lambda: seen.append("task"))
+        job.protect(model=model, optimizer=optimizer, loader=loader, scaler=scaler)
+        for _ in job.epochs(2):
+            batches = iter(loader)
+            while group := list(islice(batches, 2)):
+                if ending == "skip":
+                    job.skip()
+                    continue
+                factor = torch.inf if ending == "scaler" else 1.0
+                scaler.scale(model(torch.cat(group)).sum() * factor).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                optimizer.zero_grad()
+            seen.append(job.step)
+    assert seen == ["task", 2, "task", 4]
+
+
+@pytest.mark.parametrize("habit", ["at once", "ahead", "one backward pass"])
+def test_a_weight_that_reading_ahead_loses_is_named_once(habit, capfd):
+    """The microbatches have 3 and 2 samples."""
+    with Process().enter() as job:
+        model = nn.Linear(4, 4)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        loader = job.loader(DATA[:10], 1, num_replicas=5, max_batch_size=3)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(1):
+            batches = iter(loader)
+            for _ in range(2):
+                group = list(islice(batches, 2)) if habit == "ahead" else islice(batches, 2)
+                losses = (model(x).mean() for x in group)
+                for loss in [sum(losses)] if habit == "one backward pass" else losses:
+                    loss.backward()
+                assert loader.step_due
+                optimizer.step()
+    lines = capfd.readouterr().err
+    assert lines.count("it gets the wrong weight") == (habit != "at once")
+    assert lines.count("assumes that the loss is the mean") == 1

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import itertools
 import os
 import sys
 import traceback
@@ -49,6 +50,16 @@ class Counted:
     commit: Callable[[], None]
 
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Return an iterator that also counts a step that is made after its end."""
+        generator = self._until_end(batches)
+
+        def take(_: None) -> Any:
+            self.commit()
+            return next(generator)
+
+        return map(take, itertools.repeat(None))
+
+    def _until_end(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
             try:
                 yield batch
@@ -96,7 +107,7 @@ class PlainJob:
     def loader(
         self, data: Any, batch_size: Any = ..., shuffle: bool = False, seed: int = 0, **options: Any
     ) -> Any:
-        for name in ("accumulate", "max_batch_size", "state_every"):
+        for name in ("accumulate", "max_batch_size", "normalization", "state_every"):
             options.pop(name, None)
         if options.pop("rebuild", False) and isinstance(data, DataLoader):
             return type(data)(self._part_of(data.dataset), data.batch_size)
@@ -105,7 +116,9 @@ class PlainJob:
         batch_size = 1 if batch_size is ... else batch_size
         if _has_accelerator():  # `accelerator.prepare` divides the loader
             return DataLoader(data, batch_size, shuffle, **options)
-        if isinstance(data, IterableDataset):
+        if callable(data):  # the rows give each epoch the same samples
+            data = data(self.rank, self.world_size, 0)
+        elif isinstance(data, IterableDataset):
             data = self._part_of(data)
         elif "batch_sampler" in options:
             options["batch_sampler"] = EveryNth(options["batch_sampler"])

@@ -77,5 +77,12 @@ def rows_of(module: str) -> dict[str, Row]:
 
 
 def all_rows() -> dict[str, Row]:
-    modules = "scripts", "loop_scripts", "write_scripts", "loader_scripts", "framework_scripts"
+    modules = (
+        "scripts",
+        "loop_scripts",
+        "token_scripts",
+        "write_scripts",
+        "loader_scripts",
+        "framework_scripts",
+    )
     return {name: found for module in modules for name, found in rows_of(module).items()}
