@@ -144,14 +144,18 @@ def train_fully_sharded(job: resilient.Job, args: argparse.Namespace) -> None:
     model = fully_shard(job.build(Blocks))
     optimizer = make_optimizer(model)
     data = read_shard if args.stream else torch.utils.data.TensorDataset(INPUTS, TARGETS)
-    loader = job.loader(data, GLOBAL_BATCH // 3)
+    loader = job.loader(data, GLOBAL_BATCH // 3, normalization="step" if args.stream else None)
     assert args.stream or len(loader) == 4, "scripts plan their learning rates with this number"
     with torch.no_grad():
         model(INPUTS.to(job.device))  # FSDP2 leaves the gathered parameters in the module
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(NUM_EPOCHS):
         for x, y in loader:
-            F.mse_loss(model(x.to(job.device)), y.to(job.device)).backward()
+            loss = F.mse_loss(model(x.to(job.device)), y.to(job.device))
+            if args.stream:  # the mean over the real samples of all ranks
+                torch.distributed.all_reduce(total := torch.tensor(loader.batch_weight))
+                loss = loss * (loader.batch_weight * job.world_size / total.item())
+            loss.backward()
             clip_and_step(model, optimizer)
     found = {name: param.full_tensor() for name, param in model.state_dict().items()}
     with torch.no_grad():
