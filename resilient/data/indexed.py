@@ -26,7 +26,7 @@ from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import Loader, Loading, LoadRequest, WorkerRandom
 from resilient.data.samples import checksum_of_samples
-from resilient.data.sampling import DrawStart, EpochSampler, Shuffler
+from resilient.data.sampling import OR_KEEP, DrawStart, EpochSampler, Shuffler
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import (
     Dealer,
@@ -214,7 +214,9 @@ class Indexed:
         try:
             length = self._length(self._dealer(division.num_replicas))
         except TypeError:
-            raise ConfigError(f"{self._shuffler.name} has no length: give it __len__") from None
+            raise ConfigError(
+                f"{self._shuffler.name} has no length: give it __len__{OR_KEEP}"
+            ) from None
         if not length:
             raise ConfigError(
                 "the data has too few samples for one batch on each rank: lower batch_size, or "

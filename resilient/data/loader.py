@@ -387,19 +387,21 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             say(line)
 
     def _check_asked(self) -> None:
-        """Check that the script reads `step_due` if it must.
-
-        Otherwise the optimizer would step too often as soon as there are fewer ranks.
+        """Keep the size of the job if its optimizer would step too often on fewer ranks.
 
         Raises:
-            ConfigError: the script does not read `step_due`.
+            ConfigError: a step has more batches already, and the script does not read `step_due`.
         """
-        if self._must_ask and self._hooks.protected:
-            raise ConfigError(
-                "with exact=True, max_batch_size=, whole_batches=True or batch_size=None, a step "
-                "has more batches on fewer ranks: write `if loader.step_due:` before "
-                "optimizer.step() and optimizer.zero_grad()"
-            )
+        if not self._must_ask or not self._hooks.protected:
+            return
+        why = (
+            "with exact=True, max_batch_size=, whole_batches=True or batch_size=None, a step has "
+            "more batches on fewer ranks: write `if loader.step_due:` before optimizer.step() and "
+            "optimizer.zero_grad()"
+        )
+        if self.source.num_per_step != self.source.division.accumulate:
+            raise ConfigError(why)
+        self._hooks.keep_size(why)
 
     # ------------------------------------------------------------ the calls of the job
 
@@ -560,7 +562,7 @@ def _per_replica(identity: Mapping[str, Any]) -> int:
 def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
     """Return the data set, the batch size and the other arguments of a DataLoader."""
     names = (*WORKER_OPTIONS, "collate_fn", "pin_memory", "persistent_workers", "generator")
-    options = {name: getattr(loader, name) for name in names}
+    options = {name: getattr(loader, name) for name in (*names, "in_order")}
     if is_stream(loader.dataset):
         return loader.dataset, loader.batch_size, options
     if loader.batch_size is None and loader.batch_sampler is not None:
@@ -571,10 +573,14 @@ def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
 def _class_of(loader: DataLoader) -> type[DataLoader]:
     """Return the class for the loaders of shards, or raise ConfigError if there is none."""
     kind = type(loader) if is_stateful(loader) else DataLoader
+    added = sorted(set(dir(type(loader))) - {*dir(DataLoader), "state_dict", "load_state_dict"})
+    lost = [name for name in added if name[0] != "_" and callable(getattr(type(loader), name))]
     if type(loader).__iter__ is not kind.__iter__:
+        lost = ["__iter__"]
+    if lost:
         raise ConfigError(
             f"job.loader() cannot rebuild this {type(loader).__name__}, which has its own "
-            "__iter__: pass it without rebuild=True, exact=True and the options for fewer ranks, "
+            f"{lost[0]}: pass it without rebuild=True, exact=True and the options for fewer ranks, "
             "or pass its data set and its arguments"
         )
     return kind

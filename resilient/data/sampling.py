@@ -32,6 +32,9 @@ from resilient.state.small.rng import Generators, RandomState
 _PLACES = (("rank", "num_replicas"), ("rank", "world_size"), ("process_index", "num_processes"))
 """The attributes in which samplers keep their rank and the number of ranks."""
 
+OR_KEEP = ". Or let the job keep your own loader, with job.loader(DataLoader(...))"
+"""The end of a refusal that only a built loader needs."""
+
 _INNER = ("batch_sampler", "sampler", "_sampler", "dataset")
 """The attributes in which samplers keep other samplers. Lightning uses the last two."""
 
@@ -128,7 +131,7 @@ class Shuffler:
             raise ConfigError(
                 f"{self.name} could not repeat its order after a fault: let it use the global "
                 "random number generators, or a seed and the epoch, and do not shuffle its lists "
-                "in place"
+                "in place" + OR_KEEP
             )
         self._is_checked = True
         if dist.is_initialized() and dist.get_world_size() > 1:
@@ -146,10 +149,11 @@ class Shuffler:
             raise ConfigError(
                 f"{self.name} gives other indices on each rank, but job.loader() divides them "
                 "itself: pass all indices, or a sampler with the attributes rank and num_replicas"
+                + OR_KEEP
             )
         raise ConfigError(
             f"{self.name} has another state on each rank, which a replacement would lack: create "
-            "its generator in __iter__, from a seed, the epoch and the rank"
+            "its generator in __iter__, from a seed, the epoch and the rank" + OR_KEEP
         )
 
     def repeat(self, start: DrawStart, place: tuple[int, int] | None = None) -> list[Any]:

@@ -129,7 +129,7 @@ class Job:
         shuffle: bool = False,
         *,
         accumulate: int = 1,
-        rebuild: bool = False,
+        rebuild: bool | None = None,
         max_batch_size: int | None = None,
         whole_batches: bool = False,
         equal_batches: bool = False,
@@ -165,7 +165,8 @@ class Job:
             rebuild: build a loader from the arguments of your DataLoader, instead of keeping it.
                 It may be in a prefetcher, which makes one batch of each of its batches. This
                 follows from the next three arguments and from `exact=True`. A plain DataLoader
-                with a plain `DistributedSampler` is always rebuilt, because it stays the same.
+                with a plain `DistributedSampler` is rebuilt unless you pass False, or the ranks of
+                one replica would need equal numbers from their data workers.
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
@@ -196,8 +197,11 @@ class Job:
             ConfigError: an argument is not supported.
         """
         call, has_arguments = self._call, batch_size is not ... or shuffle or bool(options)
+        if rebuild is None:
+            replica = call.generation_context.replica
+            is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
+            rebuild = is_standard(dataset, replica) and not (is_shared and dataset.num_workers)
         rebuild |= bool(call.context.exact or max_batch_size or whole_batches or equal_batches)
-        rebuild |= is_standard(dataset, call.generation_context.replica)
         if not rebuild and is_own_loader(dataset, has_arguments):
             return call.loader(
                 KeptLoader,

@@ -101,11 +101,9 @@ class StepsTooEarly(Script):
     accumulate = 2
 
 
-class WouldStepTooEarlyLater(Script):
-    """Only after the loss of ranks, so only when it is too late."""
-
+class StepsTooEarlyOnFewerRanks(Script):
     def loader(self, job):
-        return job.loader(DATA, 8, max_batch_size=8)
+        return job.loader(DATA, 8, max_batch_size=8, num_replicas=2, normalization="batch")
 
 
 class ZipsTwoStreams(Script):
@@ -173,7 +171,7 @@ MISTAKES: dict[Callable[[], Script], str] = {
     ProtectsNothing: "job.protect(model=model, optimizer=optimizer, loader=loader) comes before",
     ProtectsNoLoader: "job.epochs() needs a protected loader",
     StepsTooEarly: "more batches belong to this step",
-    WouldStepTooEarlyLater: "write `if loader.step_due:` before optimizer.step()",
+    StepsTooEarlyOnFewerRanks: "write `if loader.step_due:` before optimizer.step()",
     ZipsTwoStreams: "cannot use iterable data together with another protected loader",
     ProtectsOneOfTwoLoaders: "Pass each loader of the training to job.protect()",
     ProtectsAKeptDataLoader: "before it, and read that loader in the loop",

@@ -242,6 +242,11 @@ class OwnLoader(DataLoader):
         return reversed(list(super().__iter__()))
 
 
+class WithEpochs(DataLoader):
+    def set_epoch(self, epoch: int) -> None:
+        self.dataset.epoch = epoch
+
+
 class NoLength(Dataset):
     def __getitem__(self, index: int) -> int:
         return index
@@ -260,6 +265,7 @@ class NoLength(Dataset):
         (Numbers(8), {"sampler": iter([0]), "shuffle": False}, "list_iterator has no length"),
         (Numbers(8), {"equal_batches": True, "exact": True}, "equal_batches=True needs"),
         (OwnLoader(Numbers(8)), {}, "pass its data set and its arguments"),
+        (WithEpochs(Numbers(8)), {}, "its own set_epoch: pass it without rebuild=True"),
     ],
 )
 def test_what_cannot_be_loaded_is_refused(dataset, options, words):
@@ -280,6 +286,20 @@ def test_tensors_and_messages_larger_than_the_pipe_arrive_whole():
 def test_each_epoch_draws_other_numbers_for_the_same_samples():
     samples = flat(make(Random(8), shuffle=False, exact=True), num_epochs=2)
     assert len({tuple(sample.tolist()) for sample in samples}) == 16
+
+
+@pytest.mark.parametrize("more", [{"max_batch_size": 8}, {"whole_batches": True}], ids=str)
+def test_the_options_for_fewer_ranks_change_and_refuse_nothing_on_the_first_ones(more):
+    hooks, reasons = Hooks(), []
+    hooks.keep_size = reasons.append
+    torch.manual_seed(3)
+    expected = torch.cat(list(DataLoader(Random(16), 8, num_workers=1)))
+    torch.manual_seed(3)
+    loader = make_loader(Random(16), 8, hooks, num_workers=1, **more)
+    assert torch.equal(torch.cat(list(loader)), expected)
+    assert "write `if loader.step_due:`" in reasons[0]
+    with pytest.raises(ConfigError, match="a step has more batches on fewer ranks"):
+        list(make_loader(Random(16), 8, num_replicas=2, **more))
 
 
 def test_what_is_drawn_in_data_workers_depends_on_the_microbatch_only():
