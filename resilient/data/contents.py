@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -19,6 +19,7 @@ _MAX_ELEMENTS = 4096
 """A checksum covers at most this number of evenly spaced elements of an array, so it is cheap."""
 
 _MAX_DEPTH = 3
+_MAX_NAMED = 256  # samples in a message
 
 
 def leaves_of(data: Any) -> Iterator[Any]:
@@ -97,6 +98,24 @@ def _some_elements(tensor: Tensor) -> Tensor:
     if not tensor.is_contiguous():
         tensor = tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
     return tensor.flatten()[:: 1 + tensor.numel() // (_MAX_ELEMENTS - 1) | 1]
+
+
+def describe_samples(indices: Sequence[Any]) -> str:
+    shown, more = ", ".join(map(str, indices[:_MAX_NAMED])), len(indices) - _MAX_NAMED
+    return f"the samples {shown}" + (f" and {more} more" if more > 0 else "")
+
+
+def copy_batch(data: Any) -> Any:
+    """Return a deep copy, or the batch itself if it has none. A view leaves its base behind."""
+    copies = {
+        id(leaf): leaf.detach().clone().requires_grad_(leaf.requires_grad)
+        for leaf in _deep_leaves(data, _MAX_DEPTH)
+        if isinstance(leaf, Tensor)
+    }
+    try:
+        return copy.deepcopy(data, copies)
+    except Exception:
+        return data
 
 
 def copy_containers(data: Any) -> Any:

@@ -16,12 +16,13 @@ import functools
 import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.data.contents import describe_samples
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import Loader, Loading, LoadRequest, WorkerRandom
@@ -42,7 +43,6 @@ from resilient.state.small.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
-_MAX_NAMED = 256  # samples in a message
 
 SAMPLES = "samples"
 """The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
@@ -70,6 +70,8 @@ class _Pass:
         accumulate: number of rounds in a step. The last step may have fewer.
         is_even, is_batched: see `Shuffler` and `Loading`.
         trains: the loader is protected.
+        substitute: see `Source.batch`.
+        stop: nothing is requested ahead from this step on. None: the end of the pass.
     """
 
     shard: Callable[[int], list[Any]]
@@ -81,6 +83,8 @@ class _Pass:
     is_even: bool
     is_batched: bool
     trains: bool
+    substitute: int | None = None
+    stop: int | None = None
 
     @property
     def num_steps(self) -> int:
@@ -92,6 +96,8 @@ class _Pass:
         rounds = range(first, min(first + self.accumulate, self.num_batches))
         unit, found = self._cut(rounds) if dealer.cuts else self._deal(rounds)
         microbatches, sizes, indices = zip(*found, strict=True)
+        if self.substitute is not None:
+            indices = self._replaced(indices, min(self.substitute, self.num_steps - 1))
         seed, is_last = batch_seed(self.division.seed, self.epoch, step), step + 1 == self.num_steps
         num_batches = len(rounds) * dealer.num_shards
         runs = runs_of(dealer.world_size, num_batches) if self.division.exact else ()
@@ -111,6 +117,14 @@ class _Pass:
 
     def _is_ragged(self, index: int) -> bool:
         return len({len(self.shard(shard)[index]) for shard in range(self.dealer.num_shards)}) > 1
+
+    def _replaced(self, indices: Sequence[Any], step: int) -> tuple[Any, ...]:
+        """Return the indices of another step for these microbatches. A short one stays short."""
+        others = itertools.cycle(replace(self, substitute=None).step(step)[1])
+        return tuple(
+            other.indices[: len(own)] if self.division.batch_size else other.indices
+            for own, other in zip(indices, others, strict=False)
+        )
 
     def _deal(self, rounds: range) -> tuple[int, list[tuple[Microbatch, float, Any]]]:
         """Return the weight of a round, and each whole batch with its size and its indices."""
@@ -164,7 +178,7 @@ class _Pass:
     def requests(self, first: int) -> Iterator[LoadRequest]:
         """Yield the requests of the pass, from the one with this number on."""
         first_step = first // self.dealer.num_microbatches(self.accumulate)
-        for step in range(first_step, self.num_steps):
+        for step in range(first_step, self.stop or self.num_steps):
             yield from (request for request in self.step(step)[1] if request.number >= first)
 
 
@@ -375,17 +389,30 @@ class Indexed:
         """Return to the random state before the newest global batch."""
         self._keep(self._random_before)
 
-    def batch(self, position: Position) -> GlobalBatch | None:
+    def batch(self, position: Position, substitute: int | None = None) -> GlobalBatch | None:
         if self._pass is None or not position.num_before:
             self.end_pass()  # new data workers see what the script has changed in the data set
             self._pass, self._random = self._draw(position), self._random_at(position)
         if position.num_before >= self._pass.num_steps:
             return None
         self._random_before = self._random
+        self._pass = self._limited(self._pass, position.num_before, substitute)
         batch, requests = self._pass.step(position.num_before)
         numbers = (microbatch.number for microbatch in batch.microbatches)
         self._requests = dict(zip(numbers, requests, strict=True))
         return batch
+
+    def _limited(self, current: _Pass, step: int, substitute: int | None) -> _Pass:
+        """Return the pass whose requests end where a run of skipped steps may begin or end.
+
+        A step of the job can take several global batches, so only the earliest place is known.
+        """
+        if substitute == current.substitute and current.stop and step < current.stop:
+            return current
+        self._end_reading_ahead()
+        skips = self._hooks.next_skips
+        stop = min(step + (skips.start or skips.stop or current.num_steps), current.num_steps)
+        return replace(current, substitute=substitute, stop=stop)
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         """Return the data of a microbatch. With a prefetcher, it is the result of this one."""
@@ -423,7 +450,8 @@ class Indexed:
         if self._ahead is None or self._next_number != first:
             self._end_reading_ahead()
             workers, earlier = self._random
-            length, num_fillers = len(self) - first, first if is_filled else 0
+            length = min(len(self), (current.stop or current.num_steps) * self.num_per_step) - first
+            num_fillers = len(self) - length if is_filled else 0
             self._ahead = ReadAhead(prefetcher, loads(workers), length, earlier, num_fillers)
         self._next_number = first + 1
         return self._ahead
@@ -437,27 +465,36 @@ class Indexed:
         self, current: _Pass, request: LoadRequest, workers: WorkerRandom | None
     ) -> tuple[Any, WorkerRandom | None]:
         """Return a microbatch, and the random state of the data workers after it."""
-        if self._workers is not None and workers is not None:
-            data, workers = self._workers.get(request, current.requests, workers)
-        else:
-            if self.division.exact and request.seed is not None:  # as in a data worker
-                set_seed(request.seed)
-            data = self._loading.load(request)
+        try:
+            if self._workers is not None and workers is not None:
+                data, workers = self._workers.get(request, current.requests, workers)
+            else:
+                if self.division.exact and request.seed is not None:  # as in a data worker
+                    set_seed(request.seed)
+                data = self._loading.load(request)
+        except Exception as error:  # a prefetcher may be some steps ahead
+            first = next(iter(self._requests.values()), request).number
+            num_ahead = max(request.number - first, 0) // current.dealer.num_microbatches(
+                current.accumulate
+            )
+            self._hooks.blame(error, self._describe([request]), num_ahead)
+            raise
         if current.dealer.cuts and self.division.batch_size == 1:
             self._loading.check_joins(request.indices)
         return data, workers
 
     def describe(self, position: Position) -> str:
-        indices = [its.indices for its in self._requests.values()]
+        return self._describe(list(self._requests.values()))
+
+    def _describe(self, requests: list[LoadRequest]) -> str:
+        indices = [request.indices for request in requests]
         if self._loading.is_batched:
             indices = [index for batch in indices for index in batch]
-        shown = ", ".join(map(str, indices[:_MAX_NAMED]))
-        more = len(indices) - _MAX_NAMED
-        return f"the samples {shown}" + (f" and {more} more" if more > 0 else "")
+        return describe_samples(indices)
 
-    def peek(self, epoch: int) -> Any:
+    def peek(self, epoch: int, substitute: int | None = None) -> Any:
         position = Position(epoch, 0)
-        current = self._draw(position, is_alone=True)
+        current = replace(self._draw(position, is_alone=True), substitute=substitute, stop=1)
         try:
             request = next(current.requests(0))
             return self._load(current, request, self._random_at(position).workers)[0]

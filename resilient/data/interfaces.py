@@ -86,8 +86,12 @@ class Source(Protocol):
     def steps_per_epoch(self) -> int | None:
         """Number of global batches in an epoch. None: it is not known in advance."""
 
-    def batch(self, position: Position) -> GlobalBatch | None:
-        """Return a global batch, or None after the last one. All ranks must call this together."""
+    def batch(self, position: Position, substitute: int | None = None) -> GlobalBatch | None:
+        """Return a global batch, or None after the last one. All ranks must call this together.
+
+        Args:
+            substitute: `load` takes the data from the global batch with this number in the epoch.
+        """
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         """Return the data of a microbatch of the newest global batch."""
@@ -95,7 +99,7 @@ class Source(Protocol):
     def describe(self, position: Position) -> str:
         """Return in words which samples this rank has of the newest global batch."""
 
-    def peek(self, epoch: int) -> Any:
+    def peek(self, epoch: int, substitute: int | None = None) -> Any:
         """Return the data of this rank's first microbatch of an epoch, without a collective."""
 
     def largest_batch(self, num_replicas: int) -> int:
@@ -176,6 +180,17 @@ class Hooks(Protocol):
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         """Call this function whenever `own_state` is about to be recorded."""
+
+    @property
+    def next_skips(self) -> range:
+        """The next run of skipped steps, where 0 is the step in progress; see keeping/skips.py."""
+
+    def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
+        """Note that the loading of these samples has raised the error, for the job's last lines.
+
+        Args:
+            num_ahead: they belong to a step that is so much later. None: the data cannot go on.
+        """
 
     def withdraw_end(self) -> None:
         """Handle a further batch after the step that was announced as the last one."""

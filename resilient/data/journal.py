@@ -10,6 +10,10 @@ variables.py). So the journal of a pass has the value of each input that somethi
 between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
 batches in between may rightly differ, and only the first and the newest batch are compared.
 
+An iterator cannot leave out a batch. So the batches of a skipped step are read, and are dropped
+with their errors. The batch before them is their substitute, which a recovery produces again, too.
+If they begin a pass, its first read goes on to the batch after them. These reads are *early*.
+
 The journal is a part of the small state of its rank. Nothing here is a collective.
 """
 
@@ -18,7 +22,7 @@ from __future__ import annotations
 import enum
 import threading
 import zlib
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -27,15 +31,18 @@ import msgspec
 from msgspec.structs import replace
 
 from resilient.data import libraries
-from resilient.data.contents import BatchChecksum
+from resilient.data.contents import BatchChecksum, copy_batch
 from resilient.data.interfaces import Hooks
 from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
+from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
 from resilient.state.small.rng import Generators, RandomState
+from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
+    are_all_working,
     is_thread_of_torch,
     keeping_child_handler,
     kill_data_workers,
@@ -103,6 +110,8 @@ class PassLog(msgspec.Struct, array_like=True):
         used: the reads before the newest step, if the script has not made this step.
         first: the checksum of the first batch, if it can be repeated.
         failed: the indices of the reads that have raised an error.
+        skipped: the indices of the reads of skipped steps.
+        num_early: the number of reads that were made together with the first one.
         length: what the loader has announced, if anything.
         is_borrowed: it comes from another rank, and only `first` is that of this rank.
     """
@@ -116,6 +125,8 @@ class PassLog(msgspec.Struct, array_like=True):
     used: Reads | None = None
     first: int | None = None
     failed: list[int] = []
+    skipped: StepSpans = ()
+    num_early: int = 0
     length: int | None = None
     has_ended: bool = False
     is_borrowed: bool = False
@@ -191,6 +202,8 @@ class Journal:
         self._scalars: dict[tuple[str, str], Any] | None = None  # None: a thread changes them
         self._opened: Opened | None = None  # until its first read
         self._unsummed: list[BatchChecksum] = []
+        self._early: deque[Any] = deque()  # a skipped batch has left only its checksum
+        self._substitute: Any = END
         self._earlier = b""  # all passes but the newest one
         self._bookmark: _Bookmark | None = None
         self._unverified: _Bookmark | None = None
@@ -226,6 +239,14 @@ class Journal:
 
     def adopt(self, opened: Opened) -> None:
         self.add_up()
+        if self._early and self.passes[-1].num_used:
+            say(
+                "an epoch has ended within its first skipped steps, which were read ahead. If the "
+                f"loader goes on across epochs, up to {len(self._early)} more batches are left out"
+            )
+        self._early, self._substitute = deque(), END
+        if 0 in (skips := self._hooks.next_skips):
+            opened.log.num_early = skips.stop * self._per_step
         self.passes.append(opened.log)
         self.iterator, self._opened, self._left = opened.iterator, opened, opened.after
         self._scalars, self._next_state = None, 1
@@ -240,21 +261,22 @@ class Journal:
         self._notice_writes()
         bookmark = self._read_state(index)
         before = self._random.read()
-        batch = self._next()
+        batch = self._take(log, index)
         self._notice_draws(index, before)
+        self._check_goes_on(log, index, batch)
         if batch is END:
             log.has_ended, self.iterator = True, None
             return END
         if isinstance(batch, ReadError):
             log.failed.append(index)
-        self._unsummed.append(BatchChecksum(None if isinstance(batch, ReadError) else batch))
+        self._unsummed.append(_checksum(batch))
         if self._opened is not None:
             self._end_opening(self._opened)
         elif self._scalars is not None:
             self._scalars = self.variables.scalars()
         if bookmark is not None:
             self._unverified, self._num_since_state = bookmark, 0
-        self._num_since_state += 1
+        self._num_since_state += 0 not in self._hooks.next_skips  # stay before the substitute
         if self._unverified and self._num_since_state >= self._num_verified:
             self._bookmark, self._unverified = self._unverified, None
         return batch
@@ -267,7 +289,8 @@ class Journal:
         try:
             with keeping_child_handler(), watching(self.iterator, self._hooks.check_interrupted):
                 return next(self.iterator, END)
-        except DataWorkerDied:
+        except DataWorkerDied as died:
+            self._hooks.blame(died, f"a batch near number {self.num_read}", None)
             raise
         except Exception as error:
             return ReadError(error)
@@ -312,7 +335,7 @@ class Journal:
 
     def _read_state(self, index: int) -> _Bookmark | None:
         """Return the state if one is due. The data workers have then made equally many batches."""
-        if index < self._next_state or index % self._num_workers or self._unverified:
+        if index < self._next_state or index % self._num_workers or self._unverified or self._early:
             return None
         self._next_state = index + self._state_every
         try:
@@ -366,6 +389,68 @@ class Journal:
             yield
         finally:
             self._random.write(before.without(self._random.read()))
+
+    # ------------------------------------------------------------ skipped steps
+
+    def for_loop(self, batch: Any) -> Any:
+        """Return the result of the newest read, or a substitute if its step is skipped.
+
+        Raises:
+            ConfigError: the batch was dropped, but its step is not skipped.
+        """
+        log, index, skips = self.passes[-1], self.num_read - 1, self._hooks.next_skips
+        if batch is END or 0 not in skips:
+            if isinstance(batch, BatchChecksum):
+                raise ConfigError(
+                    "the skipped steps at the beginning of this epoch have not taken all of their "
+                    f"batches, which are gone: add {self._hooks.step} to --skip-steps"
+                )
+            if 1 in skips:
+                self._keep_substitute(batch)
+            return batch
+        log.skipped = joined_steps(log.skipped, [(index, index)])
+        if self._substitute is END:
+            if self._early and self._early[-1] is END:
+                self._check_goes_on(log, index + len(self._early), END)
+            return batch
+        if isinstance(batch, ReadError):
+            say(
+                f"step {self._hooks.step} passes the {type(batch.error).__name__} of batch {index}"
+                ". If this error has ended a generator in the loader, its other samples are missing"
+            )
+        return copy_batch(self._substitute)
+
+    def _keep_substitute(self, batch: Any) -> None:
+        if batch is not END and not isinstance(batch, ReadError | BatchChecksum):
+            self._substitute = copy_batch(batch)  # the script or the loader may overwrite it
+
+    def _take(self, log: PassLog, index: int) -> Any:
+        """Return the result of the read with this index, which may have been an early one."""
+        for number in range(log.num_early + 1 if log.num_early and not index else 0):
+            self._hooks.progress()
+            self._hooks.check_interrupted()
+            self._keep_substitute(batch := self._next())
+            is_kept = number == log.num_early or batch is END or isinstance(batch, ReadError)
+            self._early.append(batch if is_kept else BatchChecksum(batch))
+            if batch is END:
+                break
+        return self._early.popleft() if self._early else self._next()
+
+    def _check_goes_on(self, log: PassLog, index: int, batch: Any) -> None:
+        """Raise ConfigError if the error of a skipped step has ended the data, or a part of it."""
+        if not log.failed or not has_step(log.skipped, failed := log.failed[-1]):
+            return
+        is_near = index <= failed + self._num_workers  # each data worker has had one turn then
+        if batch is END:
+            has_ended = index < log.length if log.length else is_near
+        else:
+            has_ended = is_near and not self._early and not are_all_working(self.iterator)
+        if has_ended:
+            raise ConfigError(
+                f"the loader does not go on after the error of its batch {failed} in epoch "
+                f"{log.epoch}, so a skip would lose further samples. An error ends a generator: "
+                "catch it there, or repair the data"
+            )
 
     # ------------------------------------------------------------ the small state
 
@@ -487,18 +572,17 @@ class Journal:
         reads = bookmark.reads if bookmark else Reads()
         is_complete = log.complete_from <= reads.num
         changes = self._open_again(log, bookmark)
+        self._early, self._substitute = deque(), END
         for index in range(reads.num, stop):
             self._hooks.progress()
             self._hooks.check_interrupted()
             self._hooks.show_step(log.step + index // self._per_step)
             self._apply(changes[index])
-            batch = self._next()
-            if isinstance(batch, ReadError) and index not in log.failed:
-                raise batch.error
+            batch = self._take_again(log, index)
             if (batch is END) != (index == log.reads.num):
                 raise OtherBatches(f"epoch {log.epoch} has another number of batches")
             if batch is not END:
-                reads = reads.plus(BatchChecksum(None if index in log.failed else batch).value())
+                reads = reads.plus(_checksum(None if index in log.failed else batch).value())
             if not index and log.first not in (None, reads.newest):
                 raise OtherBatches(f"epoch {log.epoch} begins with another batch")
         self._apply(changes[stop])
@@ -507,6 +591,18 @@ class Journal:
         is_same = reads == log.reads if is_complete else reads.newest == log.reads.newest
         if is_newest and not is_same:
             raise OtherBatches(f"epoch {log.epoch} has other batches before batch {reads.num}")
+
+    def _take_again(self, log: PassLog, index: int) -> Any:
+        """Repeat a read, and raise its error if this is a new one."""
+        batch, is_skipped = self._take(log, index), has_step(log.skipped, index)
+        if isinstance(batch, ReadError) and index not in log.failed:
+            if not (is_skipped and log.is_borrowed):
+                raise batch.error
+            log.failed.append(index)
+        is_before_skip = index + 1 == log.reads.num or has_step(log.skipped, index + 1)
+        if is_before_skip and not is_skipped and 0 in self._hooks.next_skips:
+            self._keep_substitute(batch)
+        return batch
 
     def _open_again(self, log: PassLog, bookmark: _Bookmark | None) -> dict[int, Values]:
         """Create the iterator of a pass. Return the changes of its inputs, by index."""
@@ -537,6 +633,12 @@ class Journal:
                 self._random.write(Generators(**{key: value}))
             else:
                 self.variables.assign(key, value)
+
+
+def _checksum(batch: Any) -> BatchChecksum:
+    if isinstance(batch, BatchChecksum):
+        return batch
+    return BatchChecksum(None if isinstance(batch, ReadError) else batch)
 
 
 def _named(generators: Generators) -> Values:

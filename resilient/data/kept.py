@@ -12,13 +12,22 @@ from __future__ import annotations
 
 import array
 import inspect
+import itertools
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    SequentialSampler,
+)
 
+from resilient.data.contents import describe_samples
 from resilient.data.journal import END, Journal, Opened, OtherBatches, ReadError, Reads, Way
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
 from resilient.errors import ConfigError
@@ -28,6 +37,7 @@ from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.state.small.rng import Generators, RandomState
 from resilient.stderr import say
+from resilient.torch_private.data_loader import failed_indices
 
 NUM_SHARED = 2
 """If all ranks have the same batches in so many first steps, this is no chance."""
@@ -207,9 +217,13 @@ class KeptLoader(StandIn, Replicated):
         """Return the first batch of a new pass, on which the script does not train."""
         journal = self._journal
         if self._way is not None or (self._num_given and journal.iterator is not None):
-            return next(iterator_of(self.iterable, self._hooks.epoch), END)
+            batches = iterator_of(self.iterable, self._hooks.epoch)
+            for _ in range(journal.passes[-1].num_early):
+                with suppress(Exception):  # the batch belongs to a skipped step
+                    next(batches)
+            return next(batches, END)
         journal.adopt(opened.pop() if opened else journal.open())
-        batch = journal.read()
+        batch = journal.for_loop(journal.read())
         journal.passes[-1].used = Reads()
         journal.drop()
         return batch
@@ -241,11 +255,13 @@ class KeptLoader(StandIn, Replicated):
         journal.add_up()
         before, index, size = log.reads, 0, self._accumulate
         while index < size:
-            data = self._read()
+            data = journal.for_loop(self._read())
             if data is END:
                 self.is_at_end = True
                 return
-            if not isinstance(data, ReadError):
+            if isinstance(data, ReadError):
+                self._blame(data.error)
+            else:
                 if not index:
                     batch = self._begin_step(before)
                     size = len(batch.microbatches)
@@ -455,8 +471,27 @@ class KeptLoader(StandIn, Replicated):
         self._num_given, self.is_at_end = self._num_done, False
 
     def describe_batch(self, name: str) -> str:
-        numbers = ", ".join(map(str, range(self._num_done, self._num_given)))
-        return f"batch {numbers} of {name} in epoch {self._hooks.epoch}"
+        batches = self._describe(range(self._num_done, self._num_given), [])
+        return f"{batches} of {name} in epoch {self._hooks.epoch}"
+
+    def _blame(self, error: Exception) -> None:
+        journal = self._journal
+        batch = self._describe(range(journal.num_read - 1, journal.num_read), failed_indices(error))
+        self._hooks.blame(error, batch, None if inspect.isgenerator(journal.iterator) else 0)
+
+    def _describe(self, numbers: range, indices: list[Any]) -> str:
+        """Name some batches. Only torch's own classes are known to repeat their indices."""
+        loader, text = self.iterable, f"batch {', '.join(map(str, numbers))}"
+        is_usual = getattr(type(loader), "__iter__", None) is DataLoader.__iter__
+        is_usual = is_usual and loader.in_order and type(loader.batch_sampler) is BatchSampler
+        if is_usual and type(loader.batch_sampler.sampler) in (
+            DistributedSampler,
+            SequentialSampler,
+        ):
+            batches = itertools.islice(loader.batch_sampler, numbers.start, numbers.stop)
+            with suppress(Exception):  # a message must not hide the error that it describes
+                indices = indices or [index for batch in batches for index in batch]
+        return f"{describe_samples(indices)} in {text}" if indices else text
 
     def end_epoch(self) -> None:
         if self._journal is not None:

@@ -223,6 +223,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._batch_weight, self._knows_padding, self.is_at_end = 0.0, False, False
         self._is_first_of_replica = context.is_first_of_replica
         self._said: set[str] = set()
+        # See `Source.batch`. These are for the first global batch of the epoch, and the newest one.
+        self._first_substitute: int | None = None
+        self._substitute: int | None = None
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self.wrapper: Wrapper | None = None
         self.prefetcher = prefetcher
@@ -298,7 +301,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if not hooks.protected:
             self.end_epoch()
         if not hooks.begin_pass():
-            yield self._place(self.source.peek(hooks.epoch))
+            substitute = self._first_substitute if self._num_taken else self._next_substitute()
+            yield self._place(self.source.peek(hooks.epoch, substitute))
             raise ConfigError(READ_TWICE)
         try:
             for position, batch in self._global_batches():
@@ -332,7 +336,18 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             yield position, batch
 
     def _batch_at(self, position: Position) -> GlobalBatch | None:
-        return self.source.batch(position)
+        self._substitute = self._next_substitute()
+        if not position.num_before:
+            self._first_substitute = self._substitute
+        return self.source.batch(position, self._substitute)
+
+    def _next_substitute(self) -> int | None:
+        """Return the number of the global batch that replaces the next one, if that is skipped."""
+        if 0 not in (skips := self._hooks.next_skips):
+            return None
+        if not self._num_taken:
+            return skips.stop
+        return self._num_taken - 1 if self._substitute is None else self._substitute
 
     def _place(self, data: Any) -> Any:
         """Pin the batch and pass it through the prefetcher, if the script has asked for that."""
@@ -481,7 +496,13 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the epoch, and the options that determine the samples."""
-        return {"num_taken": self._num_taken, **self._identity(), **self.source.state_dict()}
+        return {
+            "num_taken": self._num_taken,
+            "first_substitute": self._first_substitute if self._num_taken else None,
+            "substitute": self._substitute if self._num_taken else None,
+            **self._identity(),
+            **self.source.state_dict(),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from the position of this state.
@@ -509,6 +530,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if changes and self._note_changes is not None:
             self._note_changes([f"the loader's {its}" for its in changes])
         self._num_taken, self.is_at_end = state["num_taken"], False
+        self._first_substitute, self._substitute = state["first_substitute"], state["substitute"]
         # The saved positions of iterable data count batches, so other batches begin without them.
         if not changes or (has_same_data and isinstance(self.source, Indexed)):
             self.source.load_state_dict(state)

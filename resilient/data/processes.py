@@ -185,12 +185,7 @@ class Loading:
             data = None if request.number < 0 else self.load(request)
             return bytes(ForkingPickler.dumps((request.number, data, self._drawn(request))))
         except Exception as error:
-            raised = ExceptionWithTraceback(error, error.__traceback__)
-            try:  # keep the class of the error, so that the script can handle it
-                pickle.loads(pickle.dumps(raised))
-            except Exception:
-                raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
-            return pickle.dumps((request.number, raised, self._drawn(request)))
+            return pickle.dumps((request.number, sendable(error), self._drawn(request)))
 
     def _drawn(self, request: LoadRequest) -> Generators:
         """Return the generators on which the next microbatch of this data worker depends."""
@@ -198,6 +193,16 @@ class Loading:
 
 
 # ---------------------------------------------------------------- data workers
+
+
+def sendable(error: Exception) -> Any:
+    """Return what a data worker sends, so that its rank gets this error with its traceback."""
+    raised = ExceptionWithTraceback(error, error.__traceback__)
+    try:  # keep the class of the error, so that the script can handle it
+        pickle.loads(pickle.dumps(raised))
+    except Exception:
+        raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
+    return raised
 
 
 class _CannotStart(Exception):
@@ -244,6 +249,8 @@ class Loader:
         """
         worker = request.number % self.num_workers
         for attempt in range(1, MAX_DEATHS + 1):
+            if attempt == MAX_DEATHS:  # or a later microbatch could get this one blamed
+                requests = functools.partial(_only, request)
             try:
                 if self._due != (requests, request.number):
                     self._restart(request.number, requests, random)
@@ -386,6 +393,10 @@ def skip_first_draw(loader: DataLoader) -> None:
     because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
     if loader.persistent_workers and loader.generator is None:
         loader.generator = torch.Generator()
+
+
+def _only(request: LoadRequest, first: int) -> Iterator[LoadRequest]:
+    yield request
 
 
 def _identity(microbatch: Any) -> Any:

@@ -114,6 +114,16 @@ class OpenShard:
             ConfigError: the source does not repeat itself.
             RuntimeError: the data workers of the source have died again and again.
         """
+        try:
+            return self._insist(epoch, index, base, options)
+        except Exception as error:
+            options.hooks.blame(error, f"batch {index} in shard {self._number}", None)
+            raise
+
+    def _insist(
+        self, epoch: int, index: int, base: Saved, options: ReadOptions
+    ) -> ShardBatch | None:
+        """Read again after the death of a data worker, or after a wrong state."""
         num_deaths = 0
         while True:
             try:

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from resilient.data.contents import checksum_of
+from resilient.data.processes import sendable
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
 from resilient.state.small.rng import set_seed
@@ -49,11 +50,13 @@ class ShardBatch(NamedTuple):
         data: the result of `collate_fn`, or a list of samples that are not collated yet.
         num_samples: a ready batch counts as one sample.
         checksum: of the first and the last sample, so it does not depend on `collate_fn`.
+        error: of `collate_fn`. It is raised when a step needs the data.
     """
 
     data: Any
     num_samples: int
     checksum: int
+    error: Exception | None = None
 
 
 class Cut(NamedTuple):
@@ -202,7 +205,12 @@ def _is_iterator(dataset: Any) -> bool:
 
 def _describe(collate_fn: Callable[[list[Any]], Any], samples: list[Any]) -> ShardBatch:
     checksum = checksum_of([samples[0], samples[-1]])  # `collate_fn` may change the samples
-    return ShardBatch(collate_fn(samples), len(samples), checksum)
+    try:
+        return ShardBatch(collate_fn(samples), len(samples), checksum)
+    except Exception as error:
+        return ShardBatch(
+            None, len(samples), checksum, sendable(error) if get_worker_info() else error
+        )
 
 
 def _files_of(shard: int, num_shards: int, files: Iterable[Any]) -> Iterator[Any]:

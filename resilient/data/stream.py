@@ -34,7 +34,7 @@ import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.data.contents import copy_containers
+from resilient.data.contents import copy_batch, copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards
 from resilient.data.splitting import Cut, ShardBatch, Splitter
@@ -122,6 +122,7 @@ class Stream:
         self._contents: list[list[ShardBatch]] = []  # of each microbatch in the newest step
         self._num_rounds = division.accumulate  # of the newest step
         self._filler: ShardBatch | None = None  # the padding of a rank without any data
+        self._substitutes: list[ShardBatch] = []  # the content of each microbatch in a skipped step
         self._is_checked = False
 
     @property
@@ -148,8 +149,12 @@ class Stream:
 
     # ------------------------------------------------------------ one step
 
-    def batch(self, position: Position) -> GlobalBatch | None:
+    def batch(self, position: Position, substitute: int | None = None) -> GlobalBatch | None:
         division = self.division
+        if substitute is None:
+            self._substitutes = []
+        elif not (position.num_before and self._substitutes):
+            self._substitutes = self._read_substitutes(position.epoch, substitute)
         by_shard, sums = self._read_checked(position)
         if not sums.num_samples:
             if not position.num_before:
@@ -180,13 +185,29 @@ class Stream:
         groups = zip(*by_shard, strict=True) if self._joins else alone
         return [[batch for batch in group if batch] for group in groups]
 
+    @property
+    def _shards(self) -> Shards:
+        return self._claim_shards() if self._hooks.protected else self._unprotected
+
+    def _read_substitutes(self, epoch: int, step: int) -> list[ShardBatch]:
+        """Return the content of the first microbatch of a step of the epoch."""
+        batches = []
+        for number in self._numbers if self._joins else self._numbers[:1]:
+            record, index = self._records.get(number, _NO_RECORD), step * self.division.accumulate
+            index = min(index, record.length - 1) if record.length else index
+            base = record.saved if record.saved.index <= index else Saved()
+            shard = self._shards.setdefault(number, OpenShard(number))
+            with self._set_apart():
+                batches.append(shard.read(epoch, index, base, self._read_options()))
+        return _copies(batches)
+
     def _read_checked(self, position: Position) -> tuple[list[list[ShardBatch | None]], _Sums]:
         """Return the batches of each shard of this replica, and the sums over all replicas.
 
         Raises:
             ConfigError: the shards do not continue with the batches that were read ahead.
         """
-        shards = self._claim_shards() if self._hooks.protected else self._unprotected
+        shards = self._shards
         index = position.num_before
         expected = self._checksums.get(str(index)) if index else None
         while True:
@@ -268,9 +289,10 @@ class Stream:
                 mismatch += factor * _checksum_of(indices, batches)
         return mismatch
 
-    def _read_first(self, number: int, epoch: int) -> ShardBatch | None:
-        """Return the first batch of a shard, from a source of its own."""
-        return OpenShard(number).read(epoch, 0, Saved(), self._read_options())
+    def _read_first(self, number: int, epoch: int, step: int = 0) -> ShardBatch | None:
+        """Return the first batch of a shard in a step, from a source of its own."""
+        index = step * self.division.accumulate
+        return OpenShard(number).read(epoch, index, Saved(), self._read_options())
 
     def _exchange(
         self, own: _Sums, records: dict[int, _Record]
@@ -300,7 +322,7 @@ class Stream:
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         # The microbatches after those of the shards repeat them, as padding.
         place = microbatch.start % max(1, len(self._contents))
-        batches = self._contents[place] if self._contents else []
+        batches = _copies(self._substitutes) or (self._contents[place] if self._contents else [])
         if not batches:
             with self._set_apart():
                 batches = [self._padding(position, place)]
@@ -312,15 +334,19 @@ class Stream:
         numbers = (", ".join(map(str, its)) for its in (batches, self._numbers))
         return "batch {} in shard {}".format(*numbers)
 
-    def peek(self, epoch: int) -> Any:
+    def peek(self, epoch: int, substitute: int | None = None) -> Any:
         numbers = self._numbers if self._joins else self._numbers[:1]
         with self._set_apart():
-            found = [self._read_first(number, epoch) for number in numbers]
+            found = [self._read_first(number, epoch, substitute or 0) for number in numbers]
             batches = [batch for batch in found if batch] or [self._first_batch()]
         return self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
 
     def _join(self, batches: list[ShardBatch], seed: int) -> Any:
         """Return the data of one microbatch, in containers that the script may change."""
+        if batches[0].error is not None:
+            for shard in self._shards.values():  # the next attempt must not find the error there
+                shard.close()
+            raise batches[0].error
         if not self._joins:
             return copy_containers(batches[0].data)
         samples = copy_containers([sample for batch in batches for sample in batch.data])
@@ -387,6 +413,10 @@ class Stream:
         except msgspec.MsgspecError as error:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
         self._is_checked |= bool(self._records)
+
+
+def _copies(batches: Iterable[ShardBatch | None]) -> list[ShardBatch]:
+    return [batch._replace(data=copy_batch(batch.data)) for batch in batches if batch]
 
 
 def _checksum_of(places: range, batches: Iterable[ShardBatch | None]) -> int:

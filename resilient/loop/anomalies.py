@@ -37,7 +37,7 @@ from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.gradients.local import LocalGradients
-from resilient.loop.batch_hooks import BatchHooks
+from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.steps import Steps
 from resilient.protocol.anomalies import Spike, describe_steps
@@ -139,7 +139,7 @@ class Anomalies:
             self._end_watch()
         elif self._watch is None:
             place = self._generation_context, self._device
-            self._watch = StepWatch(self._modules, *place, self._describe_batch)
+            self._watch = StepWatch(self._modules, *place, lambda: describe_batches(self._steps))
         if not (self._watch or self._must_repeat or "backward" in self._context.injector.points):
             self._remove_hooks()
         elif self._gradients is None:
@@ -154,10 +154,6 @@ class Anomalies:
         if self._must_repeat:
             self._context.repetitions.see_gradient(name, gradient)
         return gradient
-
-    def _describe_batch(self) -> str:
-        hooks = (its for its in self._steps.pending if isinstance(its, BatchHooks))
-        return " and ".join(sorted(its.loader.describe_batch(its.name) for its in hooks))
 
     def _compare_gradients(self, optimizer: Optimizer | None) -> None:
         """Compare the gradients of the first optimizer of a repeated step. Collective.

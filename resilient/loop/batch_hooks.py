@@ -18,6 +18,7 @@ from resilient.data.journal import Way
 from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
 from resilient.data.splitting import is_stream
+from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
@@ -27,10 +28,13 @@ from resilient.loop.epochs import Epochs, is_left_by_script
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.anomalies import Rereading
+from resilient.protocol.anomalies import Rereading, next_run
+from resilient.protocol.model import BadBatch
 
 _NUM_WATCHED = 3
 """A pass that gives batches in so many first steps is a part of the training."""
+
+_BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame` sets
 
 
 class BatchHooks:
@@ -286,3 +290,47 @@ class BatchHooks:
 
     def progress(self) -> None:
         self._page.progress()
+
+    # ------------------------------------------------------------ bad batches
+
+    @property
+    def next_skips(self) -> range:
+        return next_run(self._context.protected.skipped.steps if self.protected else (), self.step)
+
+    def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
+        if not self.protected:
+            batch = BadBatch(f"{samples} of an unprotected loader")
+        else:
+            step = None if num_ahead is None else self.step_to_skip(num_ahead)
+            batch = BadBatch(
+                f"{samples} of {self.name} in epoch {self.epoch}", step, num_ahead is None
+            )
+        vars(error)[_BLAMED] = batch
+
+    def step_to_skip(self, num_ahead: int = 0) -> int | None:
+        """Return the step that owns the current batch or a later one, unless it has worked."""
+        if 0 not in self.next_skips:
+            return self.step + num_ahead
+        return None if self.loader.num_done else self.step + self.next_skips.stop
+
+
+def _pending(steps: Steps) -> list[BatchHooks]:
+    return [source for source in steps.pending if isinstance(source, BatchHooks)]
+
+
+def describe_batches(steps: Steps) -> str:
+    """Return in words the samples that this rank has got for the step in progress."""
+    return " and ".join(
+        sorted(hooks.loader.describe_batch(hooks.name) for hooks in _pending(steps))
+    )
+
+
+def bad_batch_of(error: BaseException, steps: Steps) -> BadBatch | None:
+    """Return the batch whose loading has raised the error, or else that of the step in progress."""
+    for cause in chain(error):
+        if isinstance(batch := vars(cause).get(_BLAMED), BadBatch):
+            return batch
+    if not isinstance(error, Exception) or steps.is_after_batches or not _pending(steps):
+        return None
+    step = None if steps.is_made else _pending(steps)[0].step_to_skip()
+    return BadBatch("a substitute" if steps.is_skipped else describe_batches(steps), step)

@@ -354,8 +354,9 @@ class Job:
     def is_skipped(self) -> bool:
         """Whether the job leaves out the batch of the step in progress.
 
-        Such a step runs as usual, but its optimizers change nothing. A detector of spikes and a
-        running loss should ignore it. To save its time, call `skip` and then `continue`.
+        Such a step runs as usual, but its optimizers change nothing, and a protected loader gives
+        it the batch of another step. A detector of spikes and a running loss should ignore it. To
+        save its time, call `skip` and then `continue`.
         """
         self._call.steps.has_asked_for_skip = True
         return self._call.steps.is_skipped

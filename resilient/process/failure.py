@@ -14,6 +14,7 @@ import traceback
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 
 from resilient.devices import groups, nccl
 from resilient.devices.device import chain
@@ -22,7 +23,7 @@ from resilient.gradients import allreduce
 from resilient.imports import user_line
 from resilient.loop import votes
 from resilient.patches import around, patch
-from resilient.protocol.model import BadCheckpoint, ErrorInfo, Harm
+from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
 from resilient.state.moving import transfer
 from resilient.torch_private import gloo, waits
 
@@ -44,6 +45,7 @@ def describe(
     *,
     in_section: bool = False,
     reentered: bool = False,
+    batch: BadBatch | None = None,
 ) -> ErrorInfo:
     """Return the description of an error for the agent. `ErrorInfo` explains the arguments."""
     kind = type(error)
@@ -64,6 +66,7 @@ def describe(
         reentered,
         exit_code=exit_code_of(error.__context__),
         checkpoint=bad_checkpoint_of(error),
+        batch=batch and replace(batch, samples=_encodable(batch.samples[:MAX_TEXT_CHARS])),
     )
 
 

@@ -32,6 +32,7 @@ from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
 from resilient.loop import sections
+from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo
@@ -885,8 +886,9 @@ class _Worker:
             harm, reentered: see `ErrorInfo`.
         """
         client, context = self._client, self._context
+        batch = None if call is None else bad_batch_of(error, call.steps)
         if harm in (Harm.CONTEXT, Harm.HARDWARE):
-            self._end_process(start, failure.describe(error, harm), error)
+            self._end_process(start, failure.describe(error, harm, batch=batch), error)
         if harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
         state_copies = self._find_state_copies(start)
@@ -915,6 +917,7 @@ class _Worker:
                 harm,
                 in_section=context.interrupted_section_step >= 0,
                 reentered=reentered and not in_collective,
+                batch=None if in_collective else batch,
             )
             if isinstance(error, NameError) and call is not None and call.steps.follows_empty_pass:
                 empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)

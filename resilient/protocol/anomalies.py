@@ -36,6 +36,14 @@ def has_step(steps: StepSpans, step: int) -> bool:
     return index > 0 and step <= steps[index - 1][1]
 
 
+def next_run(steps: StepSpans, step: int) -> range:
+    """Return the distances from `step` to the steps of the next run. It may have begun already."""
+    index = bisect(steps, step - 1, key=lambda run: run[1])
+    if index == len(steps):
+        return range(0)
+    return range(max(steps[index][0] - step, 0), steps[index][1] + 1 - step)
+
+
 def has_steps(steps: StepSpans, others: StepSpans) -> bool:
     return joined_steps(steps, others) == steps
 

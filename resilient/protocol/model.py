@@ -159,6 +159,20 @@ class BadCheckpoint(Struct, frozen=True):
     is_damaged: bool
 
 
+class BadBatch(Struct, frozen=True):
+    """The batch that a rank has loaded or computed when it raised an error. It is only for people.
+
+    Attributes:
+        samples: in words.
+        step: the step that the job must skip to avoid this batch. None: no skip would help.
+        ends_data: the error has ended an iterator, so nothing after this batch can be read.
+    """
+
+    samples: str
+    step: int | None = None
+    ends_data: bool = False
+
+
 class ErrorInfo(Struct, frozen=True):
     """The description of an exception. The coordinator compares errors to recognize repetitions.
 
@@ -181,6 +195,7 @@ class ErrorInfo(Struct, frozen=True):
         first_result: it has left in order to compute its step again.
         rereading: it has left because a kept loader has not repeated its batches.
         empty_pass: the error is a NameError that has followed such a pass.
+        batch: the error came with this batch.
     """
 
     type_name: str
@@ -197,6 +212,7 @@ class ErrorInfo(Struct, frozen=True):
     first_result: FirstResult | None = None
     rereading: Rereading | None = None
     empty_pass: EmptyPass | None = None
+    batch: BadBatch | None = None
 
     @property
     def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:

@@ -24,6 +24,7 @@ import random
 import signal
 import threading
 import time
+import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from multiprocessing import connection, util
@@ -83,6 +84,14 @@ def data_workers(iterator: Any) -> list[multiprocessing.Process]:
 def is_thread_of_torch(thread: threading.Thread) -> bool:
     """Return whether the thread only moves the requests or the batches of data workers."""
     return thread.name == "QueueFeederThread" or "_pin_memory_loop" in thread.name
+
+
+def failed_indices(error: BaseException) -> list[Any]:
+    """Return the indices that a DataLoader without data workers has failed to load, if known."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    found = (frame.f_locals.get("possibly_batched_index") for frame in frames)
+    indices = next((value for value in found if type(value) is list), [])
+    return [index for index in indices if index is not None]
 
 
 def are_all_working(iterator: Any) -> bool:

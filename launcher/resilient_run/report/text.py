@@ -11,7 +11,7 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.protocol.anomalies import Anomaly, Spike, WrongStep
+from resilient.protocol.anomalies import Anomaly, Spike, WrongStep, describe_steps, joined_steps
 from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
 from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import printable
@@ -122,8 +122,9 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     elif summary.num_steps:
         when = f" after {_optimizer_steps(summary)}"
     lines.append(f"FAILED{when}: {fault_text(cause, with_message=True)}")
-    lines += [f"  {place_text(cause)}", f"  {summary.reason}"]
-    remedy = _remedy(cause)
+    samples = f", with {cause.error.batch.samples}" if cause.error and cause.error.batch else ""
+    lines += [f"  {place_text(cause)}{samples}", f"  {summary.reason}"]
+    remedy = _remedy(cause) + _way_past(summary, cause)
     if summary.outcome is Outcome.NODE_LOST and cause.kind in (
         FaultKind.RAISED,
         FaultKind.DEVICE,
@@ -132,6 +133,25 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     ):
         remedy = "start the job on enough nodes, without those that it has excluded"
     return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
+
+
+def _way_past(summary: Summary, cause: Fault) -> str:
+    """Return the sentence that says how to leave out the batch of a fault, or ""."""
+    step = None
+    if cause.error is not None and (batch := cause.error.batch) is not None:
+        if batch.ends_data:
+            return ". The error ends the data, so no skip can pass it: catch it in the data set"
+        step = None if cause.error.in_section else batch.step
+    elif cause.kind is FaultKind.DIED and summary.training_s is not None and not cause.in_section:
+        step = cause.step
+    if step is None or cause.skips_code or step < (summary.persisted_step or 0):
+        return ""
+    # A start without a checkpoint needs the earlier steps again.
+    earlier = joined_steps(*(skip.steps for skip in summary.skips))
+    if (steps := joined_steps(earlier, [(step, step)])) == earlier:
+        return ""
+    listed = describe_steps(steps).partition(" ")[2]
+    return f". If the batch is the cause, leave it out with --skip-steps {listed}"
 
 
 def _remedy_for(anomaly: Anomaly) -> str:

@@ -2,8 +2,13 @@
 
 **A skipped step runs as usual, but its optimizers change nothing, and its buffers are put back.**
 A gradient scaler skips a step in nearly the same way. So each later step keeps its number, its
-samples, its learning rate and its random numbers. This works in any loop. If the loader held the
-batch back instead, the counters of the script and of its framework would no longer fit the data.
+samples and its learning rate. This works in any loop. If the loader held the step back instead, the
+schedulers and the counters of the script and of its framework would no longer fit the data.
+
+**A protected loader gives such a step a substitute in place of its batch,** which may be damaged or
+too large. The substitute comes from the last step before the skipped ones, which has worked. At the
+beginning of an epoch, it comes from the first step after them. A fault does not change this choice,
+because the random numbers that the step draws may depend on the shape of its batch.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
 from resilient.errors import Interrupted
 from resilient.gradients.batches import GlobalBatch
+from resilient.protocol.anomalies import StepSpans, next_run
 from resilient.state.small.rng import RandomState, set_seed
 
 
@@ -20,6 +21,7 @@ class Hooks:
     has_unused_batch = is_after_batches = has_peers = False
     step = way = 0
     may_resize, why_fixed = True, ""
+    skipped: StepSpans = ()
 
     def __init__(self) -> None:
         self.epoch, self.own_state = 0, b""
@@ -38,6 +40,13 @@ class Hooks:
 
     def begin_step(self, batch: GlobalBatch) -> None:
         self.batches.append(batch)
+
+    @property
+    def next_skips(self) -> range:
+        return next_run(self.skipped, self.step)
+
+    def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
+        self.blamed = samples, None if num_ahead is None else self.step + num_ahead
 
     def progress(self) -> None:
         self.num_skipped += 1

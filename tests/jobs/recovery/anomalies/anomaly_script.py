@@ -29,6 +29,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--nan-input", type=int, nargs="*", default=[], help="samples of epoch 0")
     parser.add_argument("--nan-target", type=int, nargs="*", default=[])
     parser.add_argument("--nan-clip", type=int, help="a step whose clipping has a limit of NaN")
+    parser.add_argument("--damaged", type=int, nargs="*", default=[], help="samples of all epochs")
+    parser.add_argument("--too-long", type=int, default=-1, help="a sample of all epochs")
+    parser.add_argument("--zip", action="store_true", help="the inputs come from a kept loader")
     parser.add_argument("--scaler", action="store_true", help="mixed precision, which overflows")
     parser.add_argument("--spike", nargs="*", default=[], help="RANK,STEP,NUM_STEPS[,FIRST,STOP]")
     parser.add_argument("--stop-after", type=int)
@@ -50,6 +53,15 @@ class Masked(nn.Linear):
         return (super().forward(x) + self.mask).softmax(-1)
 
 
+class Files(TensorDataset):
+    damaged: list[int]
+
+    def __getitem__(self, index):
+        if index in self.damaged:
+            raise ValueError("the file is truncated")
+        return super().__getitem__(index)
+
+
 class Training:
     """Everything that the plain script and the train function have in common."""
 
@@ -61,7 +73,8 @@ class Training:
         os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
         torch.use_deterministic_algorithms(device.type != "cpu" and not args.any_kernels)
         size = STEPS_PER_EPOCH * BATCH_SIZE * num_replicas
-        self.data = TensorDataset(torch.randn(size, 6), torch.rand(size, 4), torch.arange(size))
+        self.data = Files(torch.randn(size, 6), torch.rand(size, 4), torch.arange(size))
+        self.data.damaged = args.damaged
         layers = nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 16), Masked()
         self.model = self.net = nn.Sequential(*layers).to(device)
         if args.layout == "ddp":
@@ -89,6 +102,8 @@ class Training:
         self.schedule, self.is_last = ScheduleGPipe(stage, 2, loss_fn=F.mse_loss), bool(index)
 
     def backward(self, epoch: int, x, y, indices) -> None:
+        if self.args.too_long in indices:
+            raise torch.OutOfMemoryError
         for values, bad in (x, self.args.nan_input), (y, self.args.nan_target):
             values[torch.isin(indices, torch.tensor([] if epoch else bad)), 0] = torch.nan
         x, y = x.to(self.device), y.to(self.device)
@@ -155,10 +170,15 @@ def train(job, args: argparse.Namespace) -> None:
     training = Training(args, job.device, job.mesh, job.first_world_size)
     loader = job.loader(training.data, BATCH_SIZE)
     names = "model", "optimizer", "scheduler", "scaler"
-    job.protect(loader=loader, **{name: getattr(training, name) for name in names})
+    loaders = {"loader": loader}
+    if args.zip:  # with its own generator, it leaves the random numbers of the plain script
+        order, draw = range(job.rank, len(training.data), job.world_size), torch.Generator()
+        own = DataLoader(training.data, BATCH_SIZE, sampler=order, generator=draw)
+        loaders = {"inputs": job.loader(own), **loaders}
+    job.protect(**loaders, **{name: getattr(training, name) for name in names})
     for epoch in job.epochs(NUM_EPOCHS):
-        for batch in loader:
-            training.backward(epoch, *batch)
+        for batches in zip(*loaders.values(), strict=False):
+            training.backward(epoch, batches[0][0], *batches[-1][1:])
             training.end_step()
             roll_back_if_due(job, args)
             if job.step == (args.stop_after_skipped if job.is_skipped else args.stop_after):

@@ -52,3 +52,20 @@ def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name)
     run = finish(launch, name, faults=["--verify-every=16", *faults])
     assert "is not finite" in run.stderr and "other bits on rank 0" in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, name))
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("trainer", {"gradient_accumulation_steps": 2, "load_best_model_at_end": False}),
+        ("lightning", {"accumulate_grad_batches": 1}),
+    ],
+    ids=["trainer", "lightning"],
+)
+def test_a_skipped_step_does_not_load_its_damaged_sample(launch, tmp_path, name, values):
+    arguments = "--in-order", options(max_steps=9, **values)
+    faults = "--skip-steps=6", "--inject=kill:rank=0,step=7"
+    run = finish(launch, name, *arguments, "--damaged=101", faults=faults)
+    plain_under_torchrun(name, tmp_path, *arguments, "--leave-out=6")
+    got, expected = (final_state(out)["model"] for out in (run.out, tmp_path))
+    torch.testing.assert_close(got, expected, rtol=0, atol=0)

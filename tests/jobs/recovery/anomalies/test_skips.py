@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.jobs.recovery.anomalies.runs import assert_as_plain_torch, run_job
+
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
@@ -92,3 +94,20 @@ def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):
 
 def test_the_old_gradients_of_lbfgs_are_not_taken_for_wrong_ones(run):
     assert run("lbfgs", "--verify-every=5", "--skip-steps=7").generations == 1
+
+
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+def test_the_last_lines_lead_past_bad_batches(launcher, references, tmp_path, layout):
+    """Both ends of each epoch cannot be loaded, and step 5 of each epoch cannot be computed."""
+    disk = f"--checkpoint-dir={tmp_path / 'c'}"
+    arguments = f"--layout={layout} --zip --damaged 0 191 --too-long 85"
+    for skipped, samples, advice in (
+        ("0", "batch 5 of inputs in epoch 0 and the samples 81, 83, 85, ", "0,5"),
+        ("0,5", "189, 191 in batch 11 of inputs in epoch 0", "0,5,11"),
+    ):
+        run = run_job(launcher, f"{disk} --skip-steps={skipped}", arguments)
+        last_lines = run.stderr.partition("FAILED at step")[2]
+        assert samples in last_lines and f"--skip-steps {advice}. " in last_lines, run.text()
+    kills = "--inject=kill:rank=0,step=13 --inject=kill:rank=1,step=17"
+    run = run_job(launcher, f"{disk} --skip-steps=11,12,17,23 {kills}", arguments)
+    assert_as_plain_torch(run, references, f"--layout={layout} --leave-out 0 5 11 12 17 23")

@@ -65,6 +65,12 @@ class Rotating(script_parts.Stream):
         self.samples = TensorDataset(*(its.roll(epoch, 0) for its in self.samples.tensors))
 
 
+class Files(TensorDataset):
+    def __getitem__(self, index):
+        assert index != ARGS.damaged
+        return super().__getitem__(index)
+
+
 class Data(L.LightningDataModule):
     num_batches = 0
 
@@ -86,7 +92,7 @@ class Data(L.LightningDataModule):
             kind = script_parts.Stream if ARGS.in_order else Rotating
             return DataLoader(kind(self.train), ARGS.batch_size)
         if ARGS.in_order:  # these samples need no padding on any number of ranks
-            return DataLoader(TensorDataset(*self.train[:192]), ARGS.batch_size)
+            return DataLoader(Files(*self.train[:192]), ARGS.batch_size)
         return DataLoader(self.train, ARGS.batch_size, shuffle=True)
 
     def val_dataloader(self):
@@ -103,6 +109,10 @@ class Net(L.LightningModule):
         self.accuracy = MulticlassAccuracy(2)
         self.losses = []
         self.net = nn.Sequential(nn.Linear(8, 16), nn.ReLU(), nn.Dropout(rate), nn.Linear(16, 2))
+
+    def on_before_optimizer_step(self, optimizer):
+        if self.global_step == ARGS.leave_out:
+            self.zero_grad()
 
     def configure_model(self):
         if ARGS.fsdp and self.trainer.state.fn == "fit":

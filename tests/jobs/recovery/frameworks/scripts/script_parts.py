@@ -21,6 +21,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--stream", action="store_true", help="train on an IterableDataset")
     parser.add_argument("--in-order", action="store_true", help="do not shuffle")
+    parser.add_argument("--leave-out", type=int, metavar="STEP", help="make no update in this step")
+    parser.add_argument("--damaged", type=int, metavar="INDEX", help="this sample raises an error")
     parser.add_argument("--plain", action="store_true", help="run without resilient")
     parser.add_argument("--gate-every", type=int, metavar="STEPS", help="see `pass_gate`")
 

@@ -36,7 +36,6 @@ parser.add_argument("--files", type=int, help="train on a stream of `datasets` w
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-flos", action="store_true", help="a killed rank may lose those of a step")
-parser.add_argument("--leave-out", type=int, metavar="STEP", help="make no update in this step")
 parser.add_argument("--clip", action="store_true", help="a callback changes the arguments")
 parser.add_argument("--die", action="append", default=[])
 script_parts.add_arguments(parser)
@@ -58,6 +57,7 @@ class Numbers(torch.utils.data.Dataset):
         return len(self.samples)
 
     def __getitem__(self, index: int) -> dict[str, torch.Tensor]:
+        assert index != ARGS.damaged
         return {"input_ids": self.samples[index]}
 
 
@@ -111,6 +111,18 @@ class LeavesOut(TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, model, **_):
         if state.global_step == ARGS.leave_out:
             model.zero_grad()
+
+
+def with_substitute(trainer, *arguments, read=Trainer.get_batch_samples):
+    """Repeat the last batches in the step of --leave-out. Dropout depends on their lengths."""
+    batches = read(trainer, *arguments)
+    if trainer.state.global_step != ARGS.leave_out:
+        trainer.last_batches = batches
+    return trainer.last_batches
+
+
+if ARGS.leave_out:
+    Trainer.get_batch_samples = with_substitute
 
 
 class Clips(TrainerCallback):
