@@ -446,11 +446,13 @@ class Journal:
         else:
             has_ended = is_near and not self._early and not are_all_working(self.iterator)
         if has_ended:
-            raise ConfigError(
+            error = ConfigError(
                 f"the loader does not go on after the error of its batch {failed} in epoch "
                 f"{log.epoch}, so a skip would lose further samples. An error ends a generator: "
                 "catch it there, or repair the data"
             )
+            self._hooks.blame(error, f"batch {failed}", None)
+            raise error
 
     # ------------------------------------------------------------ the small state
 

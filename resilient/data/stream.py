@@ -326,7 +326,11 @@ class Stream:
         if not batches:
             with self._set_apart():
                 batches = [self._padding(position, place)]
-        return self._join(batches, mix(batch_seed(self.division.seed, *position), place))
+        try:
+            return self._join(batches, mix(batch_seed(self.division.seed, *position), place))
+        except Exception as error:
+            self._hooks.blame(error, self.describe(position))
+            raise
 
     def describe(self, position: Position) -> str:
         first = position.num_before * self.division.accumulate

@@ -183,7 +183,8 @@ class BatchHooks:
         steps = self._steps
         if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
             return
-        if not is_left_by_script(sys._getframe(1)):
+        # The error of a read drops the iterators in the same instruction as the end of a `zip`.
+        if steps.has_failed_read or not is_left_by_script(sys._getframe(1)):
             return
         if steps.rounds is not None and self.loader.num_done > 1:
             with suppress(Interrupted, RuntimeError):  # see below
@@ -275,6 +276,7 @@ class BatchHooks:
             )
         if self.protected:
             self._steps.gradients.name_lost_weight(batch, index)
+        self._steps.has_failed_read = False
         if self.trains:
             self._steps.gradients.begin_microbatch(batch, index)
 
@@ -301,6 +303,7 @@ class BatchHooks:
         if not self.protected:
             batch = BadBatch(f"{samples} of an unprotected loader")
         else:
+            self._steps.has_failed_read = True
             step = None if num_ahead is None else self.step_to_skip(num_ahead)
             batch = BadBatch(
                 f"{samples} of {self.name} in epoch {self.epoch}", step, num_ahead is None

@@ -222,7 +222,7 @@ class Epochs(Replicated):
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
-            if self._steps.phase is not StepPhase.ENDED:
+            if self._steps.phase is not StepPhase.ENDED and not self._steps.has_failed_read:
                 self._end_loop(is_sure=False)
 
     def _end_loop(self, *, is_sure: bool) -> None:

@@ -161,6 +161,7 @@ class Steps:
         with_untrained_batch: those of the first two steps that have requested a further batch
             before any backward pass.
         has_asked_for_skip: the script has read `job.is_skipped` since it got its newest batch.
+        has_failed_read: a protected loader has raised an error since then.
         finding: why this rank leaves the generation by itself; see `leave_with`.
         finite_checks: the functions behind `check_finite`; see anomalies.py.
         optimizers: the protected optimizers.
@@ -184,7 +185,7 @@ class Steps:
         self.is_protected = self.has_loaders = self.has_own_checkpoints = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
-        self.has_asked_for_skip = False
+        self.has_asked_for_skip = self.has_failed_read = False
         self.finding: OwnFinding | None = None
         self.finite_checks: list[Callable[[bool], None]] = []
         self.optimizers: Sequence[Optimizer] = ()

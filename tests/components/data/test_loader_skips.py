@@ -91,6 +91,15 @@ def test_a_built_loader_has_the_same_substitutes_after_a_fault(name, deaths):
     assert use(loader, next(iter(loader))) == GIVEN[0]
 
 
+def test_a_stream_raises_an_error_of_collate_fn_in_the_step_of_its_batch():
+    (data, options), hooks = BUILT["stream with a worker"], Hooks()
+    hooks.skipped = SKIPPED[:1]
+    with pytest.raises(ValueError, match="damaged"):
+        for _ in make_loader(data, 4, hooks, **options):
+            hooks.step += 1
+    assert hooks.blamed == ("batch 4 in shard 0", 4)
+
+
 def test_no_worker_gets_the_batches_of_a_step_that_accumulates_by_hand(deaths):
     hooks, found = Hooks(), []
     hooks.skipped = ((2, 2),)
