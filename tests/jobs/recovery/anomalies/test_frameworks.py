@@ -58,14 +58,16 @@ def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name)
     ("name", "values"),
     [
         ("trainer", {"gradient_accumulation_steps": 2, "load_best_model_at_end": False}),
-        ("lightning", {"accumulate_grad_batches": 1}),
+        ("lightning", {"use_distributed_sampler": True}),
     ],
     ids=["trainer", "lightning"],
 )
 def test_a_skipped_step_does_not_load_its_damaged_sample(launch, tmp_path, name, values):
-    arguments = "--in-order", options(max_steps=9, **values)
+    arguments = "--in-order", options(max_steps=12, **values)
     faults = "--skip-steps=6", "--inject=kill:rank=0,step=7"
-    run = finish(launch, name, *arguments, "--damaged=101", faults=faults)
+    shuffled = list(torch.utils.data.DistributedSampler(range(192), 1, 0))
+    sample = shuffled[101] if name == "lightning" else 101
+    run = finish(launch, name, *arguments, f"--damaged={sample}", faults=faults)
     plain_under_torchrun(name, tmp_path, *arguments, "--leave-out=6")
     got, expected = (final_state(out)["model"] for out in (run.out, tmp_path))
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
