@@ -27,7 +27,7 @@ from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import Loader, Loading, LoadRequest, WorkerRandom
 from resilient.data.samples import checksum_of_samples
-from resilient.data.sampling import OR_KEEP, DrawStart, EpochSampler, Shuffler
+from resilient.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import (
     Dealer,
@@ -40,12 +40,15 @@ from resilient.gradients.batches import (
 )
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.small.rng import Generators, RandomState, set_seed
-from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
+_OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
 
 SAMPLES = "samples"
 """The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
+
+SHARING = "sampler_replicas"
+"""A key of the identity, which has a value if the sampler has other replicas than the job."""
 
 
 class _Random(NamedTuple):
@@ -54,10 +57,12 @@ class _Random(NamedTuple):
     Attributes:
         workers: None if there are no data workers.
         ahead: see `ReadAhead.generators`.
+        draw: the generators of the `DrawStart`, if it `is_own`.
     """
 
     workers: WorkerRandom | None = None
     ahead: Sequence[Generators] = ()
+    draw: Generators | None = None
 
 
 @dataclass(frozen=True, eq=False)
@@ -169,8 +174,8 @@ class _Pass:
             begin, batch = ends[shard - 1] if shard else 0, self.shard(shard)[index]
             if begin + len(batch) != ends[shard]:
                 raise ConfigError(
-                    "the job cannot continue on another number of ranks, because its sampler gives "
-                    "the ranks unequal numbers of samples: pad them, as DistributedSampler does"
+                    "the job cannot continue on another number of ranks, because its sampler "
+                    + UNEQUAL_SHARDS
                 )
             indices.extend(batch[position - begin :])
         return indices[: part.stop - part.start]
@@ -220,6 +225,8 @@ class Indexed:
         self._pass: _Pass | None = None
         self._requests: dict[int, LoadRequest] = {}  # of the newest step, by microbatch
         self._start: DrawStart | None = None  # of the draw of this epoch
+        self._own_draw: Generators | None = None  # see `_Random.draw`
+        self._was_moved = False  # the job has trained on another number of ranks
         self._prepare: Callable[[Division], Any] | None = None
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
@@ -231,6 +238,8 @@ class Indexed:
             raise ConfigError(
                 f"{self._shuffler.name} has no length: give it __len__{OR_KEEP}"
             ) from None
+        except ConfigError:
+            return  # it cannot move, which only matters if the script trains on it
         if not length:
             raise ConfigError(
                 "the data has too few samples for one batch on each rank: lower batch_size, or "
@@ -279,7 +288,7 @@ class Indexed:
         """Return the number of batches in a shard. A sampler may know it only after its draw."""
         if self._pass is not None and self._hooks.protected:
             return self._pass.num_batches
-        is_moved = dealer.num_shards != self.division.num_replicas
+        is_moved = dealer.num_shards != self.division.num_replicas and not self._sharing
         return self._shuffler.length(dealer.num_shards, is_moved=is_moved)
 
     @property
@@ -310,8 +319,11 @@ class Indexed:
         is_moved = not shuffler.is_whole and dealer.num_shards != division.num_replicas
         if self._prepared is not None:  # Accelerate also passes the epoch to the data set
             self._prepared.set_epoch(position.epoch)
+        self._was_moved |= is_moved
         start = self._start if position.num_before else None
         if start is not None:
+            if start.is_own:
+                start = start._replace(generators=self._restore_own_draw(is_moved or dealer.cuts))
             drawn = shuffler.repeat(start)
         else:
             for part in shuffler.parts:
@@ -321,11 +333,14 @@ class Indexed:
                 start = DrawStart(RandomState().read(), shuffler.read())
                 drawn = shuffler.draw()
             else:
-                drawn, start = shuffler.draw_together()
-                self._start = start
+                drawn, start = shuffler.draw_together(may_differ=self._may_differ(dealer))
+                self._own_draw = start.generators if start.is_own else None
+                self._start = start._replace(generators=Generators()) if start.is_own else start
             self._attributes = shuffler.read()
-        if trains and (is_moved or position == (0, 0)):
-            self._check_movable(must=is_moved, says=division.replica == 0 and not is_alone)
+        if trains:
+            self._check_movable(dealer, is_moved)
+        if start.is_own:
+            self._hooks.keep_size(f"{shuffler.name} {_OWN_DRAWS}")
 
         @functools.cache
         def shard(number: int) -> list[Any]:
@@ -341,19 +356,61 @@ class Indexed:
             position.epoch, shuffler.is_even, self._loading.is_batched, trains,
         )  # fmt: skip
 
-    def _check_movable(self, *, must: bool, says: bool) -> None:
-        """Check whether this rank can draw the shards of other ranks.
+    def _may_differ(self, dealer: Dealer) -> bool:
+        """Return whether each rank draws with its own random numbers, as under torchrun.
 
-        Args:
-            must, says: if it cannot, raise ConfigError, or print its line.
+        Those of rank 0 count if a rank needs other shards, or if a framework arranges the order.
+        They also count after a change of the size, which may have made equal generators differ.
         """
-        try:
-            self._shuffler.check_movable()
-        except ConfigError as error:
-            if must:
-                raise
-            if says:
-                say(str(error))
+        division = self.division
+        if self._shuffler.is_whole or self._prepared is not None:
+            return False
+        return not (self._was_moved or dealer.cuts or division.exact or division.is_shared)
+
+    def _restore_own_draw(self, needs_others: bool) -> Generators:
+        """Return the generators of this rank's draw after a fault, or raise ConfigError."""
+        if needs_others:
+            raise self._shuffler.refusal(_OWN_DRAWS)
+        data = self._hooks.own_state
+        self._own_draw = _decode(data, _Random).draw if data else None
+        if self._own_draw is None:
+            raise ConfigError(
+                f"the order that {self._shuffler.name} has drawn on this rank is gone with its "
+                "node: start the job again with --roll-back 1"
+            )
+        return self._own_draw
+
+    def _check_movable(self, dealer: Dealer, is_moved: bool) -> None:
+        """Raise ConfigError if this rank needs the shards of other ranks, and cannot draw them."""
+        if (sharing := self._sharing) and (is_moved or dealer.cuts):
+            raise ConfigError(
+                f"{self._shuffler.name} has {sharing}, so job.loader() cannot divide its batches "
+                "anew: use the first number of ranks, without num_replicas= and max_batch_size="
+            )
+        if is_moved and (why := self._shuffler.why_unmovable(dealer.num_shards)):
+            raise self._shuffler.refusal(why)
+
+    @property
+    def _sharing(self) -> str | None:
+        """The replicas of a sampler that does not give each rank its own shard, in words.
+
+        With context parallelism, several ranks get the same samples, and only the script knows
+        which. After a change of the size, any other sampler may have the old or the new size.
+        """
+        least, most = sorted((self.division.num_shards, self.division.num_replicas))
+        for number in self._shuffler.nums_of_replicas:
+            if number and (number < least or least == most != number):
+                return f"num_replicas={number} in a job with {self.division.num_replicas}"
+        return None
+
+    def why_fixed(self, *, tries: bool) -> str:
+        """See `JobLoader.why_fixed`. tries: let the sampler draw other shards."""
+        shuffler, dealer = self._shuffler, self._dealer(self.division.num_replicas)
+        if sharing := self._sharing:
+            return f"uses {shuffler.name} with {sharing}, so the script divides the data itself"
+        is_due = tries and dealer.num_shards == dealer.world_size  # or else `_draw` has to check
+        why = shuffler.why_unmovable(cuts=not dealer.is_whole) if is_due else ""
+        return why and f"uses {shuffler.name}, which {why}"
 
     def use_worker_init_fn(self, worker_init_fn: Callable[[int], object] | None) -> None:
         """Let the next data workers begin with this function."""
@@ -381,7 +438,7 @@ class Indexed:
         return _Random(WorkerRandom(base_seed, states or {} if trains else None), ahead)
 
     def _keep(self, random: _Random) -> None:
-        self._random = random
+        self._random = random = random._replace(draw=self._own_draw)
         if self._hooks.protected and any(random):
             self._hooks.own_state = msgspec.msgpack.encode(random)
 
@@ -449,7 +506,7 @@ class Indexed:
 
         if self._ahead is None or self._next_number != first:
             self._end_reading_ahead()
-            workers, earlier = self._random
+            workers, earlier = self._random.workers, self._random.ahead
             length = min(len(self), (current.stop or current.num_steps) * self.num_per_step) - first
             num_fillers = len(self) - length if is_filled else 0
             self._ahead = ReadAhead(prefetcher, loads(workers), length, earlier, num_fillers)
@@ -517,7 +574,7 @@ class Indexed:
         self._pass, self._start, self._attributes = None, None, self._shuffler.read()
 
     def identity(self) -> dict[str, Any]:
-        return self._identity
+        return self._identity | {SHARING: self._sharing}
 
     def compare_data(self, has_peers: bool) -> bool:
         """See `JobLoader.compare_data`."""
@@ -528,11 +585,11 @@ class Indexed:
 
     def state_dict(self) -> dict[str, Any]:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
-        return {"sampler": msgspec.msgpack.encode((self._attributes, self._start))}
+        return {"sampler": msgspec.msgpack.encode((self._attributes, self._start, self._was_moved))}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        kind = tuple[dict[str, bytes], DrawStart | None]
-        self._attributes, self._start = _decode(state["sampler"], kind)
+        kind = tuple[dict[str, bytes], DrawStart | None, bool]
+        self._attributes, self._start, self._was_moved = _decode(state["sampler"], kind)
         self._pass = None
         self._shuffler.write(self._attributes)
         if state[SAMPLES] is None:  # a single rank that is left has no data in common with others

@@ -24,10 +24,10 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.data.indexed import SAMPLES, Indexed
+from resilient.data.indexed import SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
-from resilient.data.sampling import EpochSampler
+from resilient.data.sampling import EpochSampler, Shuffler
 from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
 from resilient.data.stream import Stream
@@ -186,6 +186,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         except ValueError as error:
             raise ConfigError(f"job.loader(): {error}") from None
         self.seed, self._normalization = seed, normalization_of(normalization, context.exact)
+        num_replicas = self._given_shards(num_replicas, context)
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
         division = Division(
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
@@ -229,6 +230,16 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self.wrapper: Wrapper | None = None
         self.prefetcher = prefetcher
+
+    def _given_shards(self, num_replicas: int | None, context: LoaderContext) -> int | None:
+        """Return the argument `num_replicas`, unless it only repeats that of a sampler which gives
+        several ranks the same samples. Each of these ranks must get the whole batch."""
+        smallest = min(context.replica[1], context.first_world_size)
+        if num_replicas is None or num_replicas >= smallest:
+            return num_replicas
+        sampler = self.sampler if self.batch_sampler is None else self.batch_sampler
+        is_same = Shuffler(sampler, None, self.dataset).nums_of_replicas == {num_replicas}
+        return None if is_same else num_replicas
 
     def __len__(self) -> int:
         """Return the number of local batches in an epoch. For iterable data, it is an estimate.
@@ -442,8 +453,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def why_fixed(self) -> str:
         """Say why this loader can serve no other size, as the rest of a sentence that begins with
-        its name. Return "" if it can, or if only a trial could tell and `may_resize` is false."""
-        return ""
+        its name. Return "" if it can, or if only a trial could tell. A trial is made
+        only at the start of a job that may change its size."""
+        is_start = not self._hooks.step or self._note_changes is not None
+        tries = is_start and self._hooks.may_resize
+        return self.source.why_fixed(tries=tries) if isinstance(self.source, Indexed) else ""
 
     def compare_data(self, has_peers: bool) -> bool:
         """Return whether all ranks seem to have the same data. Only then must the data be the same
@@ -492,7 +506,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         best = min(
             fitting, key=lambda its: len(differences(its, self.source.identity())), default=None
         )
-        return None if best is None else int(best["global_batch_size"])
+        return None if best is None or best.get(SHARING) else int(best["global_batch_size"])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position in the epoch, and the options that determine the samples."""
@@ -512,7 +526,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         """
         if "num_taken" not in state:
             raise ConfigError("the saved position is that of a loader that job.loader() has kept")
-        if not self._is_size_given:
+        if not self._is_size_given and not state.get(SHARING):
             self._adopt_size(state)
         changes = _changes(state, self._identity())
         has_same_data = not _changes(state, self.source.identity())

@@ -41,6 +41,14 @@ _INNER = ("batch_sampler", "sampler", "_sampler", "dataset")
 _ALWAYS_KEPT = ("epoch", "initial_seed")
 """Attributes that determine the order, although a draw may not change them."""
 
+# The reasons why a sampler serves no other size. Each follows its name and "which".
+UNEQUAL_SHARDS = "gives the ranks unequal numbers of samples: pad them, as DistributedSampler does"
+_RAISES = "raises {!r} for another shard: let it take any rank and num_replicas"
+_NO_CONSTRUCTOR = (
+    "cannot describe other shards: give its constructor the arguments rank and num_replicas, and "
+    "keep each argument in an attribute of the same name"
+)
+
 
 class EpochSampler(DistributedSampler):
     """The sampler of a loader without one. It gets the epoch of the job, unless the script sets
@@ -53,10 +61,16 @@ class EpochSampler(DistributedSampler):
 
 
 class DrawStart(NamedTuple):
-    """Everything that a draw depends on. `attributes` is a result of `Shuffler.read`."""
+    """Everything that a draw depends on.
+
+    Attributes:
+        attributes: a result of `Shuffler.read`.
+        is_own: the generators differ between the ranks, so each one keeps its own ones.
+    """
 
     generators: Generators
     attributes: dict[str, bytes]
+    is_own: bool = False
 
 
 class Shuffler:
@@ -110,11 +124,14 @@ class Shuffler:
         """Read the sampler, as a DataLoader would."""
         return list(self._sampler.sampler if self.is_whole and self._batch_size else self._sampler)
 
-    def draw_together(self) -> tuple[list[Any], DrawStart]:
+    def draw_together(self, *, may_differ: bool = False) -> tuple[list[Any], DrawStart]:
         """Draw with the random numbers of rank 0, and return the start of the draw, too.
 
         The global generators of each rank advance as with a DataLoader. The call is a collective if
         the sampler uses these generators, or has not shown yet that it repeats itself.
+
+        Args:
+            may_differ: each rank keeps the draw with its own random numbers.
 
         Raises:
             ConfigError: the draw cannot be repeated, or the ranks have other data.
@@ -135,8 +152,12 @@ class Shuffler:
             )
         self._is_checked = True
         if dist.is_initialized() and dist.get_world_size() > 1:
-            first = gather(msgspec.msgpack.encode(used), None)[0]
-            start = start._replace(generators=msgspec.msgpack.decode(first, type=Generators))
+            encoded = msgspec.msgpack.encode(used)
+            if may_differ:
+                start = start._replace(is_own=not is_equal_on_all_ranks(checksum_of(encoded)))
+            else:
+                first = gather(encoded, None)[0]
+                start = start._replace(generators=msgspec.msgpack.decode(first, type=Generators))
             drawn = drawn if start.generators == used else self.repeat(start)
             self._check_ranks_agree(drawn if self.is_whole else start.attributes)
         return drawn, start
@@ -181,28 +202,69 @@ class Shuffler:
         names = [type(part).__name__ for part in self.parts if type(part) is not BatchSampler]
         return names[0]
 
-    def check_movable(self) -> None:
-        """Raise ConfigError if the sampler cannot describe the shards of other ranks."""
-        for part in self._placed:
-            length = len(part)
-            with self._moved(*(getattr(part, name) for name in _place_of(part))):
-                if len(part) != length:
-                    raise self._cannot_move()
-        if self._placed and not self._is_known_to_move:
-            # The constructor of a base class leaves a share that a subclass has computed as it is.
-            rank, num_ranks = (getattr(part, name) for name in _place_of(part))
-            now = DrawStart(RandomState().read(), self.read())
-            own, other = self.repeat(now), self.repeat(now, (rank, 2 * num_ranks))
-            if len(own) > 2 and checksum_of(own) == checksum_of(other):
-                raise self._cannot_move()
-            self._is_known_to_move = True
+    @property
+    def nums_of_replicas(self) -> set[int]:
+        """The numbers of shards that the parts of the sampler were created for."""
+        return {getattr(part, _place_of(part)[1]) for part in self._placed}
 
-    def _cannot_move(self) -> ConfigError:
+    def why_unmovable(self, num_shards: int | None = None, *, cuts: bool = False) -> str:
+        """Say why the sampler cannot describe other shards, or return "". This leaves no trace.
+
+        Args:
+            num_shards: of the trial. None: twice as many as the sampler has.
+            cuts: the shards must also have equally many samples, if the sampler `is_even`.
+        """
+        if self.is_whole or self._is_known_to_move:
+            return ""
+        try:
+            with self._set_apart():
+                why = self._try_moves(num_shards, cuts)
+        except Exception as error:  # the script never asks its sampler for these shards
+            cause = error.__cause__ if isinstance(error, ConfigError) else error
+            why = _NO_CONSTRUCTOR if cause is None else _RAISES.format(cause)
+        self._is_known_to_move = not why
+        return why
+
+    def _try_moves(self, num_shards: int | None, cuts: bool) -> str:
+        # Before its first draw, it is not known which attributes the sampler changes.
+        now = DrawStart(RandomState().read(), self.read(is_all=True))
+        drawn, after = self.draw(), self.read(is_all=True)
+        self._changed |= {key for key, _ in now.attributes.items() - after.items()}
+        kept = self.read().keys() & now.attributes.keys()
+        now = now._replace(attributes={key: now.attributes[key] for key in kept})
+        rank, size = (getattr(self._placed[-1], name) for name in _place_of(self._placed[-1]))
+        num_shards = num_shards or 2 * size
+        place = (rank + 1) % num_shards, num_shards
+        # All ranks draw equally often, because a sampler may use a collective.
+        same, other = self.repeat(now, (rank, size)), self.repeat(now, place)
+        if cuts and self.is_even:
+            first, last = (self.repeat(now, (shard, size)) for shard in (0, size - 1))
+            if sum(map(len, first)) != sum(map(len, last)):
+                return UNEQUAL_SHARDS
+        # The constructor of a base class leaves a share that a subclass has computed as it is.
+        has_stayed = len(drawn) > 2 and checksum_of(drawn) == checksum_of(other)
+        is_wrong = checksum_of(same) != checksum_of(drawn) or (has_stayed and place != (rank, size))
+        return _NO_CONSTRUCTOR if is_wrong else ""
+
+    def refusal(self, why: str) -> ConfigError:
         return ConfigError(
-            f"the job cannot continue on another number of ranks with {self.name}: give its "
-            "constructor the arguments rank and num_replicas, and keep each argument in an "
-            "attribute of the same name"
+            f"the job cannot continue on another number of ranks with {self.name}, which {why}"
         )
+
+    @contextlib.contextmanager
+    def _set_apart(self) -> Iterator[None]:
+        """Undo what this block does to the sampler and to the global generators."""
+        before, changed = DrawStart(RandomState().read(), self.read()), set(self._changed)
+        saved = [(vars(part), dict(vars(part))) for part in self.parts if hasattr(part, "__dict__")]
+        try:
+            yield
+        finally:
+            for attributes, old in saved:
+                attributes.clear()
+                attributes.update(old)
+            self.write(before.attributes)
+            self._changed = changed
+            RandomState().write(before.generators)
 
     @contextlib.contextmanager
     def _moved(self, shard: int, num_shards: int) -> Iterator[None]:
@@ -214,19 +276,24 @@ class Shuffler:
         before = generators.read()
         try:
             for part, attributes in zip(self._placed, saved, strict=True):
-                place = dict(zip(_place_of(part), (shard, num_shards), strict=True))
-                for kind in type(part).__mro__:
-                    names = list(inspect.signature(kind.__init__).parameters)[1:]  # type: ignore[misc]
-                    if place.keys() <= set(names) <= attributes.keys():
-                        kind.__init__(part, **{name: attributes[name] for name in names} | place)  # type: ignore[misc]
-                        break
-                else:
-                    raise self._cannot_move()
+                self._construct(part, attributes, (shard, num_shards))
             yield
         finally:
             for part, attributes in zip(self._placed, saved, strict=True):
                 vars(part).update(attributes)
             generators.write(before)
+
+    def _construct(self, part: Any, attributes: dict[str, Any], shard: tuple[int, int]) -> None:
+        place = dict(zip(_place_of(part), shard, strict=True))
+        for kind in type(part).__mro__:
+            names = list(inspect.signature(kind.__init__).parameters)[1:]  # type: ignore[misc]
+            if place.keys() <= set(names) <= attributes.keys():
+                try:
+                    kind.__init__(part, **{name: attributes[name] for name in names} | place)  # type: ignore[misc]
+                except Exception as error:
+                    raise self.refusal(_RAISES.format(error)) from error
+                return
+        raise self.refusal(_NO_CONSTRUCTOR)
 
     # ------------------------------------------------------------ the state of the sampler
 

@@ -275,16 +275,20 @@ class Stream:
     def _check_repeats(self) -> int:
         """Read the first batches of the data at the first call, and return `_Sums.mismatch`.
 
-        Replica 0 reads them once. Another replica reads them twice, and uses the second result.
-        This also shows whether a pass over the data changes the next one.
+        Each rank reads a shard twice, which shows whether a pass changes the next one. No rank may
+        open the data more often than another one, because `__iter__` may have a barrier. Replica 1
+        reads the shard of replica 0, and compares its second pass with the first one there.
         """
         is_due, self._is_checked = not self._is_checked, True
-        if not is_due or not self._is_first_of_replica:
+        if not is_due:
             return 0
-        replica, other = self.division.replica, min(1, self.division.num_replicas - 1)
+        division = self.division
+        number, factors = self._numbers.start % division.num_shards, (1, -1)
+        if division.replica < 2 <= division.num_replicas:
+            number, factors = 0, (0, -1) if division.replica else (1, 0)
         mismatch, indices, options = 0, range(_NUM_COMPARED), self._read_options()
-        for factor in [1] * (replica == 0) + [0, -1] * (replica == other):
-            with contextlib.closing(OpenShard(0)) as shard:
+        for factor in factors:
+            with contextlib.closing(OpenShard(number)) as shard:
                 batches = (shard.read(0, index, Saved(), options) for index in indices)
                 mismatch += factor * _checksum_of(indices, batches)
         return mismatch
@@ -314,8 +318,9 @@ class Stream:
         if sums.mismatch and not is_group_fake():  # a rehearsal has only its own part of the sum
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
-                "Give its shuffling a fixed seed, and create its generators in __iter__. Pass all "
-                "data instead of the part of one rank, or a function make(shard, num_shards, epoch)"
+                "Give its shuffling a fixed seed, and create its generators in __iter__. If it "
+                "divides itself by rank, write job.loader(DataLoader(stream, batch_size)), which "
+                "keeps it as it is"
             )
         return sums, records
 

@@ -7,17 +7,21 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 from typing import Any
 
 import pytest
 from msgspec import structs
 
-from resilient.protocol.model import Outcome, ResumeKind, ResumePoint
+from resilient.protocol import events as ev
+from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.job import ending, transitions
 from resilient_run.decisions.members import next_members, waits
 from tests.simulation.faults import kinds as fl
 from tests.simulation.run import Result, run
+from tests.simulation.world.cluster import Cluster
+from tests.simulation.world.processes import Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT, StateLineage
 from tests.support import commands
 from tests.support.forms import nightly, slow
@@ -274,3 +278,40 @@ def test_a_job_with_memory_checkpoints_does_not_end_needlessly(case: tuple[int, 
     chosen = dataclasses.replace(chosen, memory_steps=every, parallel=None)
     faults = fl.draw_all(seed, chosen, with_disk=False)
     assert run(seed, num_nodes=num_nodes, faults=faults, chosen=chosen).violation is None
+
+
+# ---------------------------------------------------------------- a loader that fixes the size
+
+
+class AsFixed:
+    """The cluster for the checks of the outcome, because a fixed job may end with more nodes."""
+
+    def __init__(self, cluster: Cluster, plan: Plan) -> None:
+        config = cluster.settings.config.fixed_to(plan)
+        self._cluster, self.settings = cluster, dataclasses.replace(cluster.settings, config=config)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._cluster, name)
+
+
+def test_no_plan_has_another_size_or_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
+    restored, plans_of_jobs = Process.restored, {}
+
+    def report(process: Process, copy: SimulatedCopy) -> None:
+        cluster = process.cluster
+        plan = plans_of_jobs.setdefault(cluster, cluster.checks.plans)[process.generation]
+        if not plan.resume_point.precautions.keeps_size:
+            process.say(ev.SizeFixed(process.worker, process.generation))
+            cluster.checks.outcome_checks.cluster = AsFixed(cluster, plan)
+            cluster.checks.outcome_checks.count_nodes()
+        restored(process, copy)
+
+    monkeypatch.setattr(Process, "restored", report)
+    for seed in range(80, 92):
+        result = run(seed, num_nodes=4)
+        assert result.violation is None, describe(result, 4)
+    pairs = [pair for plans in plans_of_jobs.values() for pair in pairwise(plans.values())]
+    fixed = [(old, new) for old, new in pairs if new.resume_point.precautions.keeps_size]
+    assert len(fixed) > len(pairs) / 2
+    for old, new in fixed:
+        assert old.world_size == new.world_size and old.mesh in (None, new.mesh)

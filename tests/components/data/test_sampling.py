@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable
 from itertools import islice
 from typing import Any
+from unittest import mock
 
 import numpy
 import pytest
@@ -333,18 +334,89 @@ class KeepsItsShare(DistributedSampler):
         return iter(self.share)
 
 
-def test_a_share_that_the_base_class_does_not_know_is_never_used_for_other_shards(capfd):
-    next(iter(make_loader(DATA, 4, world_size=2, sampler=KeepsItsShare(DATA))))
-    assert "cannot continue on another number of ranks with KeepsItsShare" in capfd.readouterr().err
+class OnlyForTwo(Twice):
+    def __init__(self, size: int, num_replicas: int, rank: int) -> None:
+        super().__init__(size, {2: 2}[num_replicas], rank)
 
 
-def test_a_sampler_that_cannot_give_other_shards_is_named_in_the_first_step(capfd):
-    sampler = Twice(29, 2, 0)
-    del sampler.size
-    next(iter(make_loader(DATA, 4, world_size=2, sampler=sampler)))
-    assert "cannot continue on another number of ranks with Twice" in capfd.readouterr().err
-    with pytest.raises(ConfigError, match="cannot continue on another number of ranks with Twice"):
-        make_loader(DATA, 4, world_size=2, num_replicas=3, sampler=sampler)
+class ForgetsItsSize(Twice):
+    def __init__(self) -> None:
+        super().__init__(29, 2, 0)
+        del self.size
+
+
+class Unpadded(DistributedSampler):
+    def __iter__(self):
+        return iter(range(self.rank, len(self.dataset), self.num_replicas))
+
+
+@pytest.mark.parametrize(
+    ("sampler", "words"),
+    [
+        (KeepsItsShare(DATA), "cannot describe other shards"),
+        (ForgetsItsSize(), "cannot describe other shards"),
+        (OnlyForTwo(29, 2, 0), "raises KeyError"),
+        (Unpadded(DATA, 2, 0), "unequal numbers of samples"),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_a_sampler_that_cannot_give_other_shards_only_fixes_the_size(sampler, words):
+    options = {"sampler": sampler, "collate_fn": list}
+    expected = list(DataLoader(DATA, 4, **options))
+    loader = make_loader(DATA, 4, world_size=2, **options)
+    assert words in loader.why_fixed() and list(loader) == expected
+    moved = make_loader(DATA, 4, hooks := Hooks(), rank=1, world_size=2, num_replicas=3, **options)
+    with pytest.raises(ConfigError, match=f"cannot continue on another number of ranks.*{words}"):
+        list(moved)
+    hooks.protected = hooks.trains = False
+    assert list(moved) == expected  # an evaluation needs no other shard
+
+
+class Restless(DistributedSampler):
+    """Counts its passes, and draws from the global generator."""
+
+    def __init__(self, dataset, num_replicas, rank):
+        super().__init__(dataset, num_replicas, rank, shuffle=False)
+        self.num_passes = 0
+
+    def __iter__(self):
+        self.num_passes += 1
+        share = torch.tensor(list(super().__iter__())).roll(self.num_passes)
+        yield from share[torch.randperm(len(share))].tolist()
+
+
+@pytest.mark.parametrize("may_resize", [False, True])
+def test_the_trial_leaves_no_trace_and_a_fixed_job_makes_none(may_resize):
+    hooks, sampler, before = Hooks(), Restless(DATA, 2, 0), torch.get_rng_state()
+    hooks.may_resize = may_resize
+    loader = make_loader(DATA, 4, hooks, world_size=2, sampler=sampler, collate_fn=list)
+    with mock.patch.object(Shuffler, "_moved", wraps=loader.source._shuffler._moved) as moved:
+        assert loader.why_fixed() == "" and torch.equal(torch.get_rng_state(), before)
+        plain = DataLoader(DATA, 4, sampler=Restless(DATA, 2, 0), collate_fn=list)
+        assert epochs_of(loader) == epochs_of(plain)
+    assert moved.called == may_resize
+
+
+def in_pairs(world_size: int, **options: Any) -> Any:
+    """Return the loader of the last rank, if each two ranks share their samples."""
+    sampler = DistributedSampler(DATA, world_size // 2, world_size // 2 - 1)
+    place = {"rank": world_size - 1, "world_size": world_size}
+    return make_loader(DATA, 4, sampler=sampler, collate_fn=list, **place, **options)
+
+
+def test_a_sampler_with_fewer_replicas_than_ranks_is_never_divided_anew():
+    expected = list(DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 2, 1), collate_fn=list))
+    assert list(in_pairs(4)) == list(in_pairs(4, num_replicas=2)) == expected
+    with pytest.raises(ConfigError, match="cannot divide its batches anew"):
+        list(in_pairs(4, num_replicas=8))
+    old, new = in_pairs(2), in_pairs(4)
+    assert "num_replicas=1 in a job with 2" in old.why_fixed()
+    next(iter(old))
+    new._note_changes = lambda changes: None  # as in a new start
+    with pytest.raises(ConfigError, match="Change these values between two epochs"):
+        hand_over(old, new)
+    old.end_epoch()
+    assert list(hand_over(old, new)) == expected
 
 
 def test_a_collate_fn_for_one_sample_never_loses_the_others():
@@ -373,6 +445,14 @@ def with_seeds_of_their_own(rank: int) -> list[Any]:
     with pytest.raises(ConfigError, match="KeepsAGenerator has another state on each rank"):
         sampler = KeepsAGenerator(range(20), 2, rank)
         next(iter(make_loader(range(20), 4, sampler=sampler, **options)))
+    for place in ((1, 0), (2, rank)):  # a sampler that knows its rank draws as under torchrun
+        old, new = (make_loader(DATA, 4, sampler=Restless(DATA, *place), **options) for _ in "ab")
+        with torch.random.fork_rng():
+            expected = list(DataLoader(DATA, 4, sampler=Restless(DATA, *place), collate_fn=list))
+        assert [*islice(old, 2), *hand_over(old, new)] == expected
+        assert "other random numbers on each rank" in old._hooks.why_fixed
+    with pytest.raises(ConfigError, match="another number of ranks with Restless"):
+        list(hand_over(old, make_loader(DATA, 4, sampler=Restless(DATA, 1, 0))))
     return samples
 
 

@@ -446,9 +446,15 @@ def test_worlds_that_change_see_the_same(tmp_path, kind):
     assert seen == whole
 
 
+class WithBarrier(Items):
+    def __iter__(self):
+        torch.distributed.barrier()
+        return super().__iter__()
+
+
 def read_refused(rank: int, is_split: bool) -> str:
     with pytest.raises(ConfigError) as raised:
-        data = Items(rank, 0) if is_split else OwnGenerator()
+        data = WithBarrier(rank, 0) if is_split else OwnGenerator()
         next(iter(stream(data, batch_size=2, rank=rank, world_size=3)))
     torch.distributed.barrier()
     return str(raised.value)
@@ -457,7 +463,7 @@ def read_refused(rank: int, is_split: bool) -> str:
 @pytest.mark.parametrize("is_split", [True, False])
 def test_data_that_depends_on_the_rank_or_the_pass_is_refused_at_once(tmp_path, is_split):
     for line in run_ranks(tmp_path, 3, read_refused, is_split):
-        assert "Pass all data instead of the part of one rank" in line
+        assert "job.loader(DataLoader(stream, batch_size))" in line
 
 
 # ---------------------------------------------------------------- random numbers

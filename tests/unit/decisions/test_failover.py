@@ -17,6 +17,7 @@ from resilient.protocol.model import (
     Slot,
     StateCopy,
     Version,
+    WaitKind,
     Worker,
     runs_of,
 )
@@ -513,3 +514,19 @@ def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:
         job.joined("n0", f"w0/0:restored:g{number + 1}:s40")
         job.joined("n1", f"w{number + 2}@n1/0:restored:g{number + 1}:s40")
     assert job.core.excluded == {Slot("n1", 0)}
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+def test_a_new_leader_keeps_a_fixed_size(is_published: bool) -> None:
+    job = training()
+    job.report("n1", ev.SizeFixed(parse_worker("w1@n1"), 0))
+    if is_published:
+        job.feed(job.left("w0", 5))
+        job.feed(job.left("w1@n1", 5))
+        job.reports.clear()
+    job.state = None
+    job.gone("n0", certain=True)
+    job.elect("n1")
+    job.joined("n1", f"w1@n1/0:restored:g{is_published:d}:s5")
+    job.feed(job.left("w1@n1", 5, int(is_published)))
+    assert job.core.waits_for(WaitKind.NODES)

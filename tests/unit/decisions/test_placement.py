@@ -707,3 +707,19 @@ def check(world: World) -> None:
         == (plan.resume_point.step, plan.resume_point.sharding_id)
     }
     assert found or not plan.donors
+
+
+def test_a_job_with_a_fixed_size_keeps_its_mesh() -> None:
+    world = World(2, FREE, Config(num_spares=0, max_nodes=4))
+    mesh = world.plan.mesh
+    world.tell(ev.SizeFixed(world.at("a/0"), 0))
+    world.begin(1)
+    world.lose("b")
+    world.out(5, world.with_copy)
+    assert world.state.waits_for(WaitKind.NODES)
+    for node in "cde":
+        world.join(node)
+    world.begin(6)
+    world.die("c/0")
+    world.out(7, world.with_copy)
+    assert (world.plan.generation, world.plan.mesh) == (2, mesh)
