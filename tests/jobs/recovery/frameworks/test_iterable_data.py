@@ -69,7 +69,11 @@ def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
     ids=["datasets", "trainer", "sharded", "accelerate", "lightning"],
 )
 def test_each_sample_counts_once_also_on_fewer_ranks(launch, unbroken, name, data):
-    """The model is that of the framework alone, which reads all samples in one process."""
+    """The model is that of the framework alone, which reads all samples in one process.
+
+    Only the Trainer has a short last step here. The others take the mean of each batch, so such a
+    step depends on the batch size, as under torchrun.
+    """
     more = {"max_steps": 30, "accelerator_config": NO_DISPATCH} if name == "trainer" else {}
     alone = ("--plain", "--stream", "--in-order", *arguments_for(name, 16, 1, **more))
     expected = reference(unbroken, name, *alone, num_ranks=1)

@@ -73,7 +73,7 @@ def main(job: resilient.Job) -> None:
     num_steps = 5_000 if ARGS.plain else 10_000
     scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.1, total_iters=num_steps)
     data = make_data(192 if ARGS.in_order else 203, 0)  # 192 samples need no padding
-    data = script_parts.Stream(make_data(203, 0)) if ARGS.stream else data
+    data = script_parts.Stream(data) if ARGS.stream else data
     shuffle = not (ARGS.stream or ARGS.in_order)
     loader = job.loader(data, ARGS.batch_size, shuffle=shuffle, accumulate=ARGS.accumulate)
     model, optimizer, scheduler, loader, test_loader = accelerator.prepare(

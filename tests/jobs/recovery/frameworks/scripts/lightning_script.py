@@ -90,7 +90,8 @@ class Data(L.LightningDataModule):
     def train_dataloader(self):
         if ARGS.stream:
             kind = script_parts.Stream if ARGS.in_order else Rotating
-            return DataLoader(kind(self.train), ARGS.batch_size)
+            data = TensorDataset(*self.train[:192]) if ARGS.in_order else self.train
+            return DataLoader(kind(data), ARGS.batch_size)
         if ARGS.in_order:  # these samples need no padding on any number of ranks
             return DataLoader(Files(*self.train[:192]), ARGS.batch_size)
         return DataLoader(self.train, ARGS.batch_size, shuffle=True)
