@@ -65,7 +65,10 @@ class Adapter:
         return {}
 
     def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
-        """Prepare the framework for a new result of `job.loader`."""
+        """Prepare the framework for a loader that `job.loader` has built."""
+
+    def accept_kept_loaders(self) -> None:
+        """Prepare the framework for a `StandIn`, because `job.loader` has kept a loader."""
 
     def matches(self, trainer: Any) -> bool:
         """Return whether `job.adapt(trainer)` is meant for this adapter."""

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import DataLoader
 
+from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.loader import FrameworkLoader
 
 
@@ -29,10 +30,10 @@ class OpenSection(Protocol):
 class Loop(Protocol):
     """A call of the train function, as a framework with its own training loop sees it.
 
-    An adapter protects the state, and commits each step. It may keep the framework's loader, and
-    protect its position. Or it calls `make_loader`. After the batches of an epoch, it then calls
-    `end_batches`, lets the framework do its work, and calls `end_epoch`. All ranks must make the
-    same calls.
+    An adapter protects the state, and commits each step. It may protect the position of the
+    framework's loader by itself. Or it calls `keep_loader` or `make_loader`. After the batches of
+    an epoch, it then calls `end_batches`, lets the framework do its work, and calls `end_epoch`.
+    All ranks must make the same calls.
 
     Attributes:
         is_start: an earlier start of the job has made the restored step. The script may have other
@@ -83,10 +84,24 @@ class Loop(Protocol):
                 start. It gets the value of the earlier start, or None.
         """
 
+    def rebuilds(self, loader: Any, *, is_same: bool = False) -> bool:
+        """Return whether a loader needs `make_loader`, and not `keep_loader`; see `Job.adapt`.
+
+        Args:
+            is_same: the adapter knows that it can give a rebuilt loader the same batches.
+        """
+
+    def keep_loader(self, loader: Any, *, accumulate: int, is_divided: bool) -> KeptFrameworkLoader:
+        """Return the object that keeps the position in any iterable of the framework.
+
+        Args:
+            is_divided: the framework has divided the data, so equal batches are no mistake.
+        """
+
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
         """Return the loader that takes the place of the framework's; see `Job.loader`."""
 
-    def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
+    def skip_to(self, loader: AnyFrameworkLoader, epoch: int, num_steps: int) -> None:
         """Continue from a checkpoint of the framework, after so many steps of this epoch."""
 
     def use_checkpoints(self, newest_step: int, load: Callable[[], int]) -> None:
@@ -141,7 +156,7 @@ class Loop(Protocol):
     def end_batches(self) -> None:
         """Begin the work after the batches of an epoch. It runs again if a fault interrupts it."""
 
-    def end_epoch(self, loader: FrameworkLoader, *, is_cut_short: bool) -> None:
+    def end_epoch(self, loader: AnyFrameworkLoader, *, is_cut_short: bool) -> None:
         """Wait for all ranks, and add the changes of this work to the last step.
 
         Args:

@@ -57,6 +57,11 @@ def begin_call(place: CallPlace) -> None:
         adapter.begin_call(place)
 
 
+def accept_kept_loaders() -> None:
+    for adapter in active():
+        adapter.accept_kept_loaders()
+
+
 def need_new_process() -> bool:
     return any(adapter.needs_new_process() for adapter in active())
 

@@ -177,6 +177,7 @@ class Journal:
         passes: all passes of the training so far.
         iterator: of the newest pass. None: it is over, or was not found again yet.
         why_no_state: the reason why the newest state of the loader cannot be used, or "".
+        repeated: if this is a list, its only item becomes each batch that is read again.
 
     Args:
         begin: returns a new iterator of the loader for an epoch.
@@ -193,6 +194,7 @@ class Journal:
     ) -> None:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
+        self.repeated: list[Any] | None = None
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
         self._per_step, self._state_every = per_step, state_every * per_step

@@ -45,10 +45,6 @@ NUM_SHARED = 2
 LONG_PASS_S = 600.0
 """After this time in one pass, the job says that a recovery would read all of it again."""
 
-_WAY_ON = (
-    "To begin this epoch again with the trained model, start the job with the loader under a new "
-    "name in job.protect()"
-)
 _FROM = {
     Way.STATE: "its own state",
     Way.PASS: "the beginning of the epoch",
@@ -71,15 +67,19 @@ def is_own_loader(data: Any, has_arguments: bool) -> bool:
     return _takes(data) or _takes(data, "epoch")
 
 
+def plain_sampler_of(loader: Any) -> Any:
+    """Return the sampler of a DataLoader that has nothing else of its own, or None."""
+    if type(loader) is not DataLoader or type(loader.batch_sampler) is not BatchSampler:
+        return None
+    has_additions = vars(loader).keys() - vars(DataLoader(loader.dataset)).keys()
+    is_plain = loader.in_order and loader.batch_size and not has_additions
+    return loader.sampler if is_plain else None
+
+
 def is_standard(loader: Any, replica: tuple[int, int]) -> bool:
     """Return whether torch's own classes make the order, so that a rebuilt loader is the same."""
-    if type(loader) is not DataLoader or type(loader.batch_sampler) is not BatchSampler:
-        return False
-    sampler = loader.sampler
-    if type(sampler) is not DistributedSampler or not loader.in_order:
-        return False
-    has_additions = vars(loader).keys() - vars(DataLoader(loader.dataset)).keys()
-    return (sampler.rank, sampler.num_replicas) == replica and not has_additions
+    sampler = plain_sampler_of(loader)
+    return type(sampler) is DistributedSampler and (sampler.rank, sampler.num_replicas) == replica
 
 
 def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:
@@ -122,6 +122,10 @@ class StandIn:
     def __bool__(self) -> bool:
         return True
 
+    def stand_for(self, prepared: Any) -> None:
+        """Take the loader that a framework has made of `iterable`."""
+        self.iterable = prepared
+
 
 class KeptLoader(StandIn, Replicated):
     """Yields the remaining batches of the script's own loader in the current epoch.
@@ -130,7 +134,18 @@ class KeptLoader(StandIn, Replicated):
 
     Attributes:
         iterable: the loader of the script.
+        update_size: a framework steps after each so many batches, also across the end of an epoch.
     """
+
+    update_size = 1
+
+    # The advice in the lines, which differs for `job.adapt`.
+    _REBUILD = "rebuild=True to job.loader()"
+    _ALLOW_SAME = "num_replicas=1"
+    _WAY_ON = (
+        "To begin this epoch again with the trained model, start the job with the loader under a "
+        "new name in job.protect()"
+    )
 
     def __init__(
         self,
@@ -171,6 +186,11 @@ class KeptLoader(StandIn, Replicated):
     def batch_weight(self) -> float:
         """The same number for each batch, because none of them is padding."""
         return 1.0
+
+    def stand_for(self, prepared: Any) -> None:
+        if self._hooks.protected and prepared is not self.iterable:
+            raise ConfigError(f"let the framework prepare {self._name} before job.protect()")
+        super().stand_for(prepared)
 
     # ------------------------------------------------------------ a pass
 
@@ -342,7 +362,7 @@ class KeptLoader(StandIn, Replicated):
         line = (
             f"{self._name} gives all ranks the same batches. If its data divides itself by rank, "
             "create it in the train function, where the process group exists. Otherwise pass "
-            "rebuild=True to job.loader(), which then divides it, or num_replicas=1 to keep it so"
+            f"{self._REBUILD}, which then divides it, or {self._ALLOW_SAME} to keep it so"
         )
         if any(isinstance(part, IterableDataset) for part in self._parts):
             raise ConfigError(line)
@@ -357,7 +377,7 @@ class KeptLoader(StandIn, Replicated):
             self._say(
                 f"a recovery would read all batches of this epoch again, because the job cannot "
                 f"keep a state of {self._name} ({why}). To avoid this, give it a small "
-                "state_dict() of plain values, or pass rebuild=True to job.loader()"
+                f"state_dict() of plain values, or pass {self._REBUILD}"
             )
 
     # ------------------------------------------------------------ after a fault
@@ -406,7 +426,7 @@ class KeptLoader(StandIn, Replicated):
             if newest == hooks.epoch or self._context.note_changes is None:
                 raise ConfigError(
                     f"{self._name} divides the data itself, so it cannot continue within an epoch "
-                    f"with these changes: {', '.join(changes)}. Use the old values. {_WAY_ON}"
+                    f"with these changes: {', '.join(changes)}. Use the old values. {self._WAY_ON}"
                 )
             self._context.note_changes([f"the loader's {change}" for change in changes])
             journal.forget()
@@ -414,7 +434,7 @@ class KeptLoader(StandIn, Replicated):
             if max(epochs) != self._compared_epoch:
                 raise ConfigError(
                     f"the position of rank {epochs.index(-1)} in {self._name} is gone with its "
-                    f"node: start the job again with --roll-back 1. {_WAY_ON}"
+                    f"node: start the job again with --roll-back 1. {self._WAY_ON}"
                 )
             donor, rank = epochs.index(newest), self._context.rank
             (found,) = gather_distinct([data if rank == donor else b""], None)
@@ -444,7 +464,7 @@ class KeptLoader(StandIn, Replicated):
                 self._hooks.read_again(following, line)
             raise ConfigError(
                 f"{line}. Samples would be skipped or repeated. Give each shuffle and each "
-                f"augmentation a seed, and keep the data as it was. {_WAY_ON}"
+                f"augmentation a seed, and keep the data as it was. {self._WAY_ON}"
             ) from other
 
     # ------------------------------------------------------------ the calls of the job
@@ -494,6 +514,12 @@ class KeptLoader(StandIn, Replicated):
         return f"{describe_samples(indices)} in {text}" if indices else text
 
     def end_epoch(self) -> None:
+        if self._num_given % self.update_size:
+            self._say(
+                f"{self._name} has ended within an accumulation, whose gradients a fault would "
+                f"lose: give each epoch a multiple of {self.update_size} batches"
+            )
+            self.update_size = 1
         if self._journal is not None:
             self._journal.end_epoch()
         self._num_done = self._num_given = 0

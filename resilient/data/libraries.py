@@ -37,6 +37,12 @@ def continue_from(state: Any, loader: Any, begin: Callable[[], Any]) -> Iterator
 
 
 def _owner_of_state(loader: Any) -> Any:
+    kind = type(loader).__name__
+    if kind == "_FabricDataLoader":
+        return _owner_of_state(loader._dataloader)
+    if kind in ("DataLoaderShard", "DataLoaderDispatcher") and hasattr(loader, "base_dataloader"):
+        # Accelerate reads one batch ahead, which only the state of a shard makes up for.
+        return loader if kind == "DataLoaderShard" and is_stateful(loader.base_dataloader) else None
     owners = [loader]
     # The position of a data set with data workers is in these processes.
     if isinstance(loader, DataLoader) and not loader.num_workers and is_stream(loader.dataset):

@@ -5,6 +5,7 @@ imports it: a script that does not use it pays nothing.
 
 Accelerate divides a DataLoader in `Accelerator.prepare`. For a loader of the job, it divides a
 DataLoader with the same arguments, and the loader of the job takes the sampler of the result.
+For a kept loader, Accelerate prepares the script's own loader as usual.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from resilient.adapter.data import (
     Hooks,
     Indexed,
     JobLoader,
+    StandIn,
     arguments_of,
 )
 from resilient.frameworks.directories import absolute, follow
@@ -50,6 +52,7 @@ from resilient.frameworks.names import (
     packages_of,
     require_release,
 )
+from resilient.frameworks.stand_ins import preparing_inside, put_back
 
 _accelerators: list[Any] = []
 """The accelerators of the current call of the train function that number their saves."""
@@ -76,6 +79,11 @@ class AccelerateSupport(Adapter):
 
     def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
         _watch(loader, hooks)
+
+    def accept_kept_loaders(self) -> None:
+        if (accelerate := sys.modules.get("accelerate")) is not None:
+            _accept_job_loaders(accelerate.Accelerator)
+            _find_accelerators(accelerate.Accelerator)
 
     def matches(self, trainer: Any) -> bool:
         return isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
@@ -172,6 +180,15 @@ def _watch_saves(kind: Any) -> None:
     save = patch(kind, "save_state", lambda its: functools.wraps(its)(save_state))
 
 
+def _find_accelerators(kind: Any) -> None:
+    """Note the accelerators that exist, if the train function itself has imported Accelerate."""
+    if not _watch_saves.cache_info().currsize:
+        _watch_saves(kind)
+        for value in gc.get_objects():
+            if issubclass(type(value), kind):
+                _note_accelerator(value)
+
+
 def _note_accelerator(accelerator: Any) -> None:
     Internals.watch("accelerator", accelerator)
     is_numbered = accelerator.project_configuration.automatic_checkpoint_naming
@@ -249,6 +266,9 @@ def _watch(loader: JobLoader, hooks: Hooks) -> None:
 @functools.cache
 def _accept_job_loaders(kind: Any) -> None:
     def prepare_data_loader(accelerator: Any, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(data_loader, StandIn):
+            prepared = original(accelerator, data_loader.iterable, *args, **kwargs)
+            return put_back(data_loader, prepared)
         if not isinstance(data_loader, JobLoader):
             return original(accelerator, data_loader, *args, **kwargs)
         prepare(data_loader, accelerator)
@@ -257,6 +277,7 @@ def _accept_job_loaders(kind: Any) -> None:
     original = patch(
         kind, "prepare_data_loader", lambda its: functools.wraps(its)(prepare_data_loader)
     )
+    patch(kind, "prepare", preparing_inside)
 
 
 def prepare(loader: JobLoader, accelerator: Any) -> None:

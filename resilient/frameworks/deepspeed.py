@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from operator import length_hint
 from typing import Any
 
 import deepspeed
@@ -32,7 +33,7 @@ from resilient.adapter import (
     patch,
     require,
 )
-from resilient.adapter.data import FrameworkLoader, Indexed, JobLoader
+from resilient.adapter.data import AnyFrameworkLoader, Indexed, JobLoader, KeptLoader
 from resilient.frameworks.names import DEEPSPEED, require_release
 
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
@@ -224,10 +225,12 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
     if engine._is_gradient_accumulation_boundary is not None:  # the script ends the steps itself
         return
     for name, loader in objects.items():
-        if not isinstance(loader, JobLoader) or isinstance(loader, FrameworkLoader):
+        if not isinstance(loader, JobLoader | KeptLoader) or isinstance(loader, AnyFrameworkLoader):
             continue
-        if isinstance(loader.source, Indexed):
-            if len(loader) % size:
+        if isinstance(loader, KeptLoader):
+            loader.update_size = size  # it may have no length, or another one in each epoch
+        if isinstance(loader, KeptLoader) or isinstance(loader.source, Indexed):
+            if length_hint(loader) % size:
                 raise ConfigError(
                     f"{name} has {len(loader)} batches, so DeepSpeed would carry gradients "
                     f"into the next epoch, where a fault loses them: use a multiple of {size}, "

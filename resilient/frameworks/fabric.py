@@ -1,8 +1,9 @@
 """Lightning Fabric in a train function: its loop runs unchanged, with a loader of the job.
 
 `Fabric.setup_dataloaders` would build a new loader with a `DistributedSampler`. A loader of the job
-gets the order of this sampler instead, and moves its batches to the device. Nothing here imports
-Fabric, which exists under two names.
+gets the order of this sampler instead, and moves its batches to the device. For a kept loader,
+Fabric sets up the script's own loader as usual. Nothing here imports Fabric, which exists under two
+names.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from resilient.adapter import Adapter, CallPlace, Internals, Loop, note_timeout,
 from resilient.adapter.data import Division, EpochSampler, Hooks, Indexed, JobLoader
 from resilient.frameworks import lightning_files
 from resilient.frameworks.names import of_fabric, of_lightning, packages_of, require_release
+from resilient.frameworks.stand_ins import preparing_inside
 
 _device = torch.device("cpu")
 """The device of this rank."""
@@ -58,6 +60,9 @@ class LightningSupport(Adapter):
         return unwrap(value)
 
     def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
+        _watch()
+
+    def accept_kept_loaders(self) -> None:
         _watch()
 
     def matches(self, trainer: Any) -> bool:
@@ -120,6 +125,7 @@ def _adapt(package: Any) -> None:
     kind = package.Fabric
     create = patch(kind, "__init__", lambda its: functools.wraps(its)(init))
     set_up = patch(kind, "_setup_dataloader", lambda its: functools.wraps(its)(set_up_loader))
+    patch(kind, "setup_dataloaders", preparing_inside)
 
 
 def global_seed() -> int:

@@ -1,6 +1,6 @@
 """Hugging Face's `Trainer` in a train function.
 
-The trainer keeps its loop. It reads the batches from a loader of the job, and its state is
+The trainer keeps its loop. The job keeps or rebuilds its loader, and its state is
 protected together with the model. When the train function is called again, the new trainer gets
 this state and continues with the next step.
 
@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 import transformers.trainer
+from torch.utils.data import RandomSampler, SequentialSampler
 from transformers import Trainer, TrainerCallback, TrainerState
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.trainer import TRAINER_STATE_NAME
@@ -28,7 +29,14 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import get_last_checkpoint, has_length
 
 from resilient.adapter import ConfigError, Fields, Internals, Loop, Replicated, around, patch
-from resilient.adapter.data import FrameworkLoader, Normalization, skip_first_draw
+from resilient.adapter.data import (
+    FrameworkLoader,
+    KeptFrameworkLoader,
+    Normalization,
+    StandIn,
+    plain_sampler_of,
+    skip_first_draw,
+)
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.directories import absolute, follow
@@ -155,10 +163,13 @@ class HuggingFaceAdapter(TrainerCallback):
         self._state, self._sums = _HuggingFaceState(job, trainer), _SumsOfRank(trainer)
         self._rollouts = Rollouts(job, trainer) if has_rollouts(trainer) else None
         self._loader: Any = None
+        self._kept: KeptFrameworkLoader | None = None  # the same object, unless it is rebuilt
+        self._kept_length = 0  # as the trainer has planned with it
         self._resume: Any = None  # the argument `resume_from_checkpoint`
         self._first_epoch = self._num_epochs_begun = 0
         self._continues = job.step > 0  # until the trainer has come to the step
         self._skips_data = True  # as the script has asked; `run_epoch` overwrites the argument
+        self._is_training = False
         self._has_evaluated = False  # before the restored step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = patch(trainer, "train", lambda _: self.train)
@@ -211,21 +222,46 @@ class HuggingFaceAdapter(TrainerCallback):
         self._keep_run_directory()
         return self._train(resume_from_checkpoint, *args, **kwargs)
 
-    def get_train_dataloader(self) -> FrameworkLoader:
+    def get_train_dataloader(self) -> Any:
         """Replaces `Trainer.get_train_dataloader`."""
-        trainer, args = self._trainer, self._trainer.args
-        # Accelerate prepares the loader of the job instead of this one.
-        prepared: dict[int, Any] = {}
-        note = around(lambda prepare, its, **_: prepared.setdefault(id(its), its))
+        notes: list[tuple[Any, Any, list[int]]] = []
+
+        def note(prepare: Any, plain: Any, *args: Any, **kwargs: Any) -> Any:
+            prepared = prepare(plain, *args, **kwargs)
+            notes.append((plain, prepared, _settings_of(prepared)))
+            return prepared
+
+        trainer = self._trainer
         with ExitStack() as block:
-            patch(trainer.accelerator, "prepare_data_loader", note, until=block)
+            patch(trainer.accelerator, "prepare_data_loader", around(note), until=block)
             loader: Any = self._make_loader()
+        if self._is_training:
+            return loader  # the script reads it by itself, as for an evaluation
+        plain, is_same = loader, False
+        for given, prepared, settings in notes:
+            if prepared is loader:
+                is_unchanged = settings == _settings_of(loader)
+                plain, is_same = given, is_unchanged and _is_usual(given, trainer.accelerator)
+        if self._job.rebuilds(loader, is_same=is_same):
+            return self._rebuild(plain, is_prepared=plain is not loader)
+        self._loader = self._kept = self._job.keep_loader(
+            loader, accumulate=trainer.args.gradient_accumulation_steps, is_divided=bool(notes)
+        )
+        self._kept_length = _length_of(loader)
+        return self._kept.for_framework()
+
+    def _rebuild(self, plain: Any, *, is_prepared: bool) -> FrameworkLoader:
+        trainer, args = self._trainer, self._trainer.args
+        is_rebalanced = getattr(args, "train_sampling_strategy", "") == "batch_rebalance"
+        if is_prepared and (is_rebalanced or args.accelerator_config.split_batches):
+            option = "batch_rebalance" if is_rebalanced else "split_batches"
+            raise ConfigError(f"a loader with {option} cannot be rebuilt: remove rebuild=True")
         self._loader = self._job.make_loader(
-            loader,
+            plain,
             accumulate=args.gradient_accumulation_steps,
             seed=args.seed if args.data_seed is None else args.data_seed,
         )
-        if id(loader) in prepared:
+        if is_prepared:
             prepare(self._loader, trainer.accelerator)
         else:
             self._loader.wrapper = None
@@ -270,6 +306,9 @@ class HuggingFaceAdapter(TrainerCallback):
             objects["reference"] = trainer.ref_model
         self._job.show_total(state.max_steps)
         self._job.protect(objects)
+        self._is_training = True
+        if self._kept is not None and not self._state.is_over:
+            self._kept.restore()
         keys = (key for entry in trainer.state.log_history for key in entry)
         self._has_evaluated = self._continues and any(key.startswith("eval_") for key in keys)
         self._follow_other_data()
@@ -278,13 +317,15 @@ class HuggingFaceAdapter(TrainerCallback):
     @property
     def _steps_per_epoch(self) -> int:
         """The number of steps in an epoch, or 0 if the data has no length."""
-        length = len(self._loader) if has_length(self._loader) else 0
+        length = _length_of(self._loader) if self._kept is None else self._kept_length
         return math.ceil(length / self._trainer.args.gradient_accumulation_steps)
 
     def _follow_other_data(self) -> None:
         """Compute the position from the step if the epochs have another length in this start. The
         trainer does the same with its own checkpoints."""
         per_epoch = self._steps_per_epoch
+        if self._kept is not None and self._kept.num_done:
+            return  # the checksums of the batches decide whether this epoch can go on
         if self._job.is_start and per_epoch and per_epoch != self._state.steps_per_epoch:
             epoch, num_steps = divmod(self._trainer.state.global_step, per_epoch)
             self._job.skip_to(self._loader, epoch, num_steps if self._skips_data else 0)
@@ -324,6 +365,9 @@ class HuggingFaceAdapter(TrainerCallback):
         if epoch == self._first_epoch:
             kwargs["epochs_trained"] = epoch
             kwargs["steps_trained_in_current_epoch"] = self._loader.num_done
+        if self._kept is not None and self._kept.num_done:
+            _set_epoch(self._kept.iterable, epoch)
+            self._kept.seek()
         if self._continues:
             self._job.rewind()
             self._follow_other_data()
@@ -350,7 +394,8 @@ class HuggingFaceAdapter(TrainerCallback):
             normalization = Normalization.STEP
         else:
             normalization = Normalization.RANK
-        self._loader.begin_backward(normalization)
+        if self._kept is None:
+            self._loader.begin_backward(normalization)
         return self._training_step(model, inputs, num_items_in_batch)
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
@@ -396,13 +441,46 @@ class HuggingFaceAdapter(TrainerCallback):
             self._state.is_over = control.should_training_stop
             # After a recovery, only the number of batches shows that the loader is at its end.
             loader = self._loader
-            is_whole = loader.is_at_end or (has_length(loader) and loader.num_done >= len(loader))
+            is_whole = loader.is_at_end or 0 < _length_of(loader) <= loader.num_done
             job.end_epoch(loader, is_cut_short=self._state.is_over and not is_whole)
             if self._state.is_over:
                 job.end_training()
 
     def on_train_end(self, *_: Any, **__: Any) -> None:
         self._job.end_training()
+
+
+def _length_of(loader: Any) -> int:
+    return len(loader) if has_length(loader) else 0
+
+
+def _is_usual(plain: Any, accelerator: Any) -> bool:
+    """Return whether a rebuilt loader has the order that Accelerate gives to this one. Other
+    samplers may draw from the global generators, which can differ between the ranks."""
+    options = "split_batches", "dispatch_batches", "use_stateful_dataloader"
+    if any(getattr(accelerator, name) for name in options) or not accelerator.even_batches:
+        return False
+    parallel = getattr(accelerator, "parallelism_config", None)
+    if getattr(parallel, "non_data_parallel_size", 1) > 1:
+        return False
+    kind = type(plain_sampler_of(plain))
+    is_of_trl = kind.__module__.startswith("trl.") and kind.__name__ == "RepeatSampler"
+    return is_of_trl or kind in (RandomSampler, SequentialSampler)
+
+
+def _settings_of(prepared: Any) -> list[int]:
+    """Return numbers that change if a subclass of the trainer assigns to a prepared loader."""
+    parts = prepared, getattr(prepared, "base_dataloader", None), prepared.batch_sampler
+    items = (item for part in parts for item in getattr(part, "__dict__", {}).items())
+    return [id(value) for name, value in items if not name.startswith("_")]
+
+
+def _set_epoch(loader: Any, epoch: int) -> None:
+    """Do what the trainer does before it creates an iterator."""
+    inner = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
+    for part in (loader, inner):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
 
 
 def _options_of(trainer: Trainer) -> dict[str, Any]:
@@ -429,6 +507,8 @@ def _skip_first_batches(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -
     the right batch by itself."""
     if isinstance(dataloader, FrameworkLoader):
         return dataloader
+    if isinstance(dataloader, StandIn):
+        return iter(dataloader)  # a further `set_epoch` could disturb the open pass
     return skip(dataloader, *args, **kwargs)
 
 
@@ -462,12 +542,9 @@ def _check(job: Loop, trainer: Trainer) -> None:
             f"{type(args).__name__} computes its sizes from the number of ranks, which a spare "
             "does not know: create or parse it inside the train function"
         )
-    strategy = getattr(args, "train_sampling_strategy", "random")
     unsupported = {
         "DeepSpeed with rollouts": trainer.is_deepspeed_enabled and has_rollouts(trainer),
         "auto_find_batch_size=True": args.auto_find_batch_size,
-        'train_sampling_strategy="batch_rebalance"': strategy == "batch_rebalance",
-        "accelerator_config with split_batches": args.accelerator_config.split_batches,
     }
     for name, is_used in unsupported.items():
         if is_used:

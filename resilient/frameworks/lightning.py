@@ -1,6 +1,6 @@
 """Lightning's `Trainer` in a train function.
 
-The trainer keeps its loops. It reads the batches from a loader of the job, and the counters of its
+The trainer keeps its loops. The job keeps or rebuilds its loader, and the counters of its
 loops are protected together with the model and the callbacks. When the train function is called
 again, the new trainer gets this state and continues with the next step.
 
@@ -30,7 +30,7 @@ from resilient.adapter import (
     note_timeout,
     patch,
 )
-from resilient.adapter.data import skip_first_draw
+from resilient.adapter.data import KeptFrameworkLoader, skip_first_draw
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.fabric import Devices, global_seed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
@@ -196,6 +196,7 @@ class LightningAdapter:
         self._job, self._trainer = job, trainer
         self._state, self._means = _LightningState(job, trainer), _RunningMeans(trainer)
         self._loader: Any = None
+        self._kept: KeptFrameworkLoader | None = None  # the same object, unless it is rebuilt
         self._section: OpenSection | None = None
         self._continues = False  # until the trainer has come to the step
         fit, loop, strategy = trainer.fit_loop, trainer.fit_loop.epoch_loop, trainer.strategy
@@ -237,9 +238,9 @@ class LightningAdapter:
             if has_drawn and self._trainer.validating and isinstance(dataloader, DataLoader):
                 skip_first_draw(dataloader)
             return self._process(dataloader)
-        if self._loader is not None or not isinstance(dataloader, DataLoader):
+        if self._loader is not None:
             raise ConfigError(
-                "job.adapt() supports one training DataLoader: combine several datasets with "
+                "job.adapt() supports one training loader: combine several datasets with "
                 "torch.utils.data.ConcatDataset or ChainDataset"
             )
         mesh = self._trainer.lightning_module.device_mesh
@@ -248,12 +249,14 @@ class LightningAdapter:
                 "job.adapt() does not support tensor parallelism: write ModelParallelStrategy("
                 "data_parallel_size=job.world_size, tensor_parallel_size=1)"
             )
-        self._loader = self._job.make_loader(
-            dataloader,
-            accumulate=self._trainer.accumulate_grad_batches,
-            seed=global_seed(),
+        job, accumulate = self._job, self._trainer.accumulate_grad_batches
+        if job.rebuilds(dataloader):
+            self._loader = job.make_loader(dataloader, accumulate=accumulate, seed=global_seed())
+            return self._loader
+        self._loader = self._kept = job.keep_loader(
+            self._process(dataloader), accumulate=accumulate, is_divided=False
         )
-        return self._loader
+        return self._kept.for_framework()
 
     def run(self) -> None:
         """Replaces `run` of the loop over the epochs."""
@@ -277,7 +280,8 @@ class LightningAdapter:
             if epochs.processed > epoch and not fit.restarting:
                 epoch, num_batches = epochs.processed, 0
             num_steps = -(-num_batches // trainer.accumulate_grad_batches)
-            self._job.skip_to(self._loader, epoch, num_steps)
+            # Lightning skips no batch of its own loader. It only loads a state, if there is one.
+            self._job.skip_to(self._loader, epoch, num_steps if self._kept is None else 0)
         if 0 < trainer.estimated_stepping_batches < math.inf:
             self._job.show_total(int(trainer.estimated_stepping_batches))
         self._state.models.begin()
@@ -308,8 +312,11 @@ class LightningAdapter:
             }
         )
         # Without a length, the trainer would read a batch ahead, and so commit a step too early.
-        fit._data_fetcher.prefetch_batches = 0
-        iter(fit._data_fetcher)
+        fetcher = fit._data_fetcher
+        if self._kept is not None and fetcher.length is None:
+            self._kept.looks_ahead = hasattr(fetcher, "prefetch_batches")
+        fetcher.prefetch_batches = 0
+        iter(fetcher)
         self._continues = self._state.is_epoch_open
         if self._is_after_fault and not self._continues:
             self._forget_restart()
@@ -318,8 +325,15 @@ class LightningAdapter:
 
     def begin_training(self) -> None:
         """Replaces `on_run_start` of the loop over the epochs, which calls `on_train_start`."""
+        if self._kept is not None:
+            self._kept.restore()
+            if not self._is_after_fault:
+                self._kept.open_pass()  # the trainer creates its first iterator before all hooks
         self._begin_training()
         self._job.keep_settings()
+        if self._kept is not None and self._is_after_fault and not self._continues:
+            self._job.rewind()
+            self._forget_restart()
 
     def end_training(self) -> None:
         """Replaces `on_run_end` of that loop. A callback may load other weights there."""
@@ -339,6 +353,8 @@ class LightningAdapter:
         self._begin_steps(data_fetcher)
         if self._continues:
             self._continues = False
+            if self._kept is not None:
+                self._kept.seek()
             self._job.rewind()
             self._forget_restart()
             self._means.restore()

@@ -56,8 +56,6 @@ class Rollouts(Replicated):
             )
         if args.use_vllm:
             raise ConfigError("job.adapt() does not support use_vllm=True: remove it")
-        if is_stream(trainer.train_dataset):
-            raise ConfigError("job.adapt() does not support iterable prompts: pass a Dataset")
         self._trainer, self._world_size = trainer, job.world_size
         self._period = args.steps_per_generation * args.num_iterations  # in backward passes
         self._of_ranks: list[bytes] = []
@@ -73,6 +71,8 @@ class Rollouts(Replicated):
 
         If the number of ranks does not allow this, the first prompts of a generation come twice.
         """
+        if is_stream(loader.dataset):
+            raise ConfigError("job.adapt() cannot divide iterable prompts: remove rebuild=True")
         args = self._trainer.args
         for_groups = args.num_generations // math.gcd(args.num_generations, self._world_size)
         multiple = math.lcm(args.steps_per_generation, for_groups)

@@ -23,10 +23,11 @@ from torch.utils.data import DataLoader
 
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
+from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.checks.script import ScriptChecks
 from resilient.data import samples
 from resilient.data.kept import AnyLoader, KeptLoader
-from resilient.data.loader import SAME_DATA, FrameworkLoader, JobLoader, LoaderContext
+from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
@@ -261,6 +262,8 @@ class TrainCall:
         if isinstance(loader, JobLoader):
             for adapter in adapters.active():
                 adapter.add_loader(loader, hooks)
+        else:
+            adapters.accept_kept_loaders()
         self._batch_hooks.append(hooks)
         return loader
 
@@ -421,7 +424,7 @@ class TrainCall:
             hooks.trains = hooks.protected or not loaders
         self.steps.has_loaders = bool(loaders)
         # A framework has its own loop over the epochs.
-        self.epochs.loaders = [its for its in loaders if not isinstance(its, FrameworkLoader)]
+        self.epochs.loaders = [its for its in loaders if not isinstance(its, AnyFrameworkLoader)]
         num_ranks = self.context.first_world_size
         for loader in self.epochs.loaders:
             loader.end_epoch()  # the script may have read batches from it

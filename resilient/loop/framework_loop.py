@@ -6,9 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from resilient.adapter import registry as adapters
+from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
+from resilient.data.kept import is_standard, plain_sampler_of
 from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
 from resilient.loop.sections import Section
@@ -20,14 +22,14 @@ if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
 
 
-def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any]) -> None:
+def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool | None) -> None:
     """See `Job.adapt`."""
     call.steps.check()
     if call.context.exact or call.generation_context.mesh is not None:
         what = "exact=True" if call.context.exact else "parallel="
         raise ConfigError(f"job.adapt() does not support {what}")
     call.steps.sections.are_repeated = True
-    adapters.of_trainer(trainer).adapt(FrameworkLoop(call, objects), trainer)
+    adapters.of_trainer(trainer).adapt(FrameworkLoop(call, objects, rebuild), trainer)
 
 
 class FrameworkLoop:
@@ -35,9 +37,13 @@ class FrameworkLoop:
 
     Args:
         objects: the script protects these together with those of the framework.
+        rebuild: see `Job.adapt`.
     """
 
-    def __init__(self, call: TrainCall, objects: dict[str, Any]) -> None:
+    def __init__(
+        self, call: TrainCall, objects: dict[str, Any], rebuild: bool | None = None
+    ) -> None:
+        self._rebuild = rebuild
         self.device, self.world_size = call.device, call.generation_context.world_size
         self.is_start = call.generation_context.resume_point.is_start
         self.is_repeated = call.is_repeated
@@ -73,12 +79,28 @@ class FrameworkLoop:
     def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
         return self._call.choose_once(name, choose)
 
+    def rebuilds(self, loader: Any, *, is_same: bool = False) -> bool:
+        if self._rebuild is not None:
+            return self._rebuild
+        is_whole = type(plain_sampler_of(loader)) in (RandomSampler, SequentialSampler)
+        if is_whole and 1 in (self.world_size, self.first_world_size):
+            return True
+        return is_same or is_standard(loader, self._call.generation_context.replica)
+
+    def keep_loader(self, loader: Any, *, accumulate: int, is_divided: bool) -> KeptFrameworkLoader:
+        num_replicas = 1 if is_divided or self._rebuild is False else None
+        return self._call.loader(
+            KeptFrameworkLoader, loader, accumulate=accumulate, num_replicas=num_replicas
+        )
+
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
-        if plain.batch_sampler is None:
-            raise ConfigError("job.adapt() needs a training DataLoader with a batch_size")
+        if getattr(plain, "batch_sampler", None) is None:
+            raise ConfigError(
+                "job.adapt() can rebuild only a DataLoader with a batch_size: remove rebuild=True"
+            )
         return self._call.loader(FrameworkLoader, plain, None, accumulate=accumulate, seed=seed)
 
-    def skip_to(self, loader: FrameworkLoader, epoch: int, num_steps: int) -> None:
+    def skip_to(self, loader: AnyFrameworkLoader, epoch: int, num_steps: int) -> None:
         self._call.epochs.num_ended = epoch
         loader.skip_to(num_steps)
 
@@ -130,7 +152,7 @@ class FrameworkLoop:
     def end_batches(self) -> None:
         self._steps.end_batches()
 
-    def end_epoch(self, loader: FrameworkLoader, *, is_cut_short: bool) -> None:
+    def end_epoch(self, loader: AnyFrameworkLoader, *, is_cut_short: bool) -> None:
         epochs = self._call.epochs
 
         def advance() -> None:

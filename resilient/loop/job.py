@@ -245,19 +245,23 @@ class Job:
         """
         return self._call.pipeline(schedule, stage, loss_fn, loader)
 
-    def adapt(self, trainer: Any, **objects: Any) -> None:
+    def adapt(self, trainer: Any, *, rebuild: bool | None = None, **objects: Any) -> None:
         """Add fault recovery to a `Trainer` of Hugging Face, TRL or Lightning.
 
         Call this method before `trainer.train()` or `trainer.fit()`.
 
         Args:
+            rebuild: whether the job builds a training loader of its own, or keeps that of the
+                trainer; see `loader`. By default, it rebuilds only a plain DataLoader with a usual
+                sampler. With True, it also divides a whole stream, so the job can change its size.
+                With False, all ranks may have the same batches.
             objects: further objects that change during the training, such as a reward model. They
                 are protected as by `protect`.
 
         Raises:
             ConfigError: the trainer uses an option that is not supported.
         """
-        adapt(self._call, trainer, objects)
+        adapt(self._call, trainer, objects, rebuild)
 
     def epochs(
         self, num_epochs: int | None = None, *, max_steps: int | None = None

@@ -102,6 +102,7 @@ class PlainJob:
         has_arguments = batch_size is not ... or shuffle or not known.keys().isdisjoint(options)
         rebuild = any(map(options.get, _REBUILDING))
         if not rebuild and is_own_loader(dataset, has_arguments):
+            adapters.accept_kept_loaders()
             return PlainKeptLoader(dataset, accumulate, self.world_size, lambda: self._epoch)
         batch_size = 1 if batch_size is ... else batch_size
         if (prefetcher := Prefetcher.find(dataset)) is not None:
@@ -171,7 +172,7 @@ class PlainJob:
 
         iterate = patch(type(loader), "__iter__", lambda _: lambda one: batches(one, iterate(one)))
 
-    def adapt(self, trainer: Any, **objects: Any) -> None:
+    def adapt(self, trainer: Any, *, rebuild: bool | None = None, **objects: Any) -> None:
         adapters.of_trainer(trainer).observe(trainer, lambda its: self.protect(**its, **objects))
 
     def commit(self) -> None:

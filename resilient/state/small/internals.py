@@ -14,9 +14,11 @@ from __future__ import annotations
 import functools
 import json
 import sys
+import traceback
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary, ref
 
@@ -211,7 +213,7 @@ class Assignments:
         for (path, name), first in self._replaced.copy().items():
             if path not in self._keepers or not self._keepers[path](name):
                 value = self._value_of((path, name))
-                if not is_same(first(), value) and not isinstance(value, (Dataset, DataLoader)):
+                if not is_same(first(), value):
                     found[path, name] = _digest_of(value)
         return tuple((*key, digest) for key, digest in (found | self._expected).items())
 
@@ -244,7 +246,8 @@ def _watch_class(kind: Any) -> None:
             frame = sys._getframe(1)
             while frame.f_code.co_name == "__setattr__" and frame.f_back:  # that of a subclass
                 frame = frame.f_back
-            listener(name, frame.f_globals.get("__name__") or "")
+            if not _is_made_again(value, frame):
+                listener(name, frame.f_globals.get("__name__") or "")
         if own is None:
             super(kind, owner).__setattr__(name, value)
         else:
@@ -252,6 +255,14 @@ def _watch_class(kind: Any) -> None:
 
     with suppress(TypeError):  # a class of a C extension cannot be changed
         patch(kind, "__setattr__", lambda _: assign)
+
+
+def _is_made_again(value: Any, frame: FrameType) -> bool:
+    """Return whether a hook such as `val_dataloader` assigns data. After a fault, the framework
+    calls this hook again before it needs the data."""
+    names = (caller.f_code.co_name for caller, _ in traceback.walk_stack(frame))
+    hooks = "val_dataloader", "test_dataloader", "get_eval_dataloader"
+    return isinstance(value, (Dataset, DataLoader)) and any(name in hooks for name in names)
 
 
 def _loose(value: Any) -> Callable[[], Any]:

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+import sys
 import tempfile
 
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
 
 from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of, net, update
 from tests.jobs.equivalence.scripts import RANDOM, Noisy
 from tests.jobs.equivalence.table import row
+
+KEPT = {"without": ("fewer", "resize")}
+
+
+class InOrder(IterableDataset):
+    def __init__(self, points, rank=0, world_size=1):
+        self.points, self.indices = points, range(rank, len(points), world_size)
+
+    def __iter__(self):
+        return (self.points[index] for index in self.indices)
+
 
 # ------------------------------------------------------------ Accelerate
 
@@ -20,11 +32,17 @@ ACCELERATE = ("accelerate",)
 
 
 def fit_with_accelerate(job, model, data, *, accumulate=1, shuffle=False, is_length_early=True):
-    """Train with a schedule whose length comes from the loader, before or after `prepare`."""
+    """Train with a schedule whose length comes from the loader, before or after `prepare`.
+
+    Args:
+        data: a data set, or a function of the accelerator that returns a loader.
+    """
     from accelerate import Accelerator
 
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=accumulate)
-    optimizer, loader = adam(model), job.loader(data, 4, shuffle, accumulate=accumulate)
+    optimizer = adam(model)
+    arguments = [data(accelerator)] if callable(data) else [data, 4, shuffle]
+    loader = job.loader(*arguments, accumulate=accumulate)
     early = len(loader)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     length = NUM_EPOCHS * (early if is_length_early else 2 * len(loader)) // accumulate
@@ -65,6 +83,29 @@ def accelerate_with_shuffling_and_dropout(job):
     return fit_with_accelerate(job, net(nn.Dropout(0.3)), Points(), shuffle=True)
 
 
+@row("rank=1,step=6", needs=ACCELERATE, **KEPT)
+def accelerate_prepares_a_kept_loader(job):
+    """Accelerate reads one batch ahead, which the noise and the dropout show."""
+    loader = DataLoader(Noisy(83), 4, shuffle=True)
+    return fit_with_accelerate(job, net(nn.Dropout(0.3)), lambda _: loader, accumulate=3)
+
+
+@row("rank=0,step=23", needs=(*ACCELERATE, "torchdata.stateful_dataloader"), **KEPT)
+def accelerate_has_prepared_a_kept_loader(job):
+    def prepared(accelerator):
+        accelerator.dataloader_config.use_stateful_dataloader = True
+        return accelerator.prepare(DataLoader(Points(), 4, shuffle=True))
+
+    return fit_with_accelerate(job, net(), prepared)
+
+
+@row("rank=0,step=8", needs=ACCELERATE)
+def accelerate_with_a_distributed_sampler(job):
+    """Accelerate divides the share of each rank again."""
+    loader = DataLoader(data := Points(), 4, sampler=DistributedSampler(data))
+    return fit_with_accelerate(job, net(), lambda _: loader)
+
+
 # ------------------------------------------------------------ the Trainer of Hugging Face
 
 TRAINER = ("transformers.trainer",)
@@ -79,13 +120,11 @@ class WithLoss(nn.Module):
         return {"loss": loss_of(self.net, batch) if self.training else torch.zeros(())}
 
 
-class InOrder(IterableDataset):
-    def __iter__(self):
-        points = Points()
-        return (points[index] for index in range(len(points)))
+def as_inputs(items):
+    return {"batch": default_collate(items)}
 
 
-def fit_with_trainer(job, model, data, held_out=None, **options):
+def fit_with_trainer(job, model, data, held_out=None, rebuild=None, **options):
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as directory:
@@ -101,10 +140,10 @@ def fit_with_trainer(job, model, data, held_out=None, **options):
             use_cpu=True,
             **options,
         )
-        trainer = Trainer(
-            model, arguments, lambda items: {"batch": default_collate(items)}, data, held_out
-        )
-        job.adapt(trainer)
+        trainer = Trainer(model, arguments, as_inputs, data, held_out)
+        if isinstance(data, DataLoader):
+            trainer.get_train_dataloader = lambda: data
+        job.adapt(trainer, rebuild=rebuild)
         trainer.train()
     return {"model": model, "optimizer": trainer.optimizer, "steps": trainer.state.global_step}
 
@@ -130,7 +169,29 @@ def trainer_with_dropout_and_buffers(job):
 
 @row("rank=0,step=15", needs=TRAINER)
 def trainer_with_a_stream(job):
-    return fit_with_trainer(job, WithLoss(), InOrder(), max_steps=20)
+    return fit_with_trainer(job, WithLoss(), InOrder(Points()), rebuild=True, max_steps=20)
+
+
+@row("rank=0,step=6 rank=1,step=8", needs=TRAINER, is_stopped=True, **KEPT)
+def trainer_with_a_kept_stream(job):
+    """Rank 0 reads for all ranks. Accelerate pads the last batch, and the last step is short."""
+    options = {"max_steps": 11, "gradient_accumulation_steps": 3}
+    return fit_with_trainer(job, WithLoss(nn.Dropout(0.3)), InOrder(Noisy(83)), **options)
+
+
+class Reshuffling(DataLoader):
+    def set_epoch(self, epoch):
+        self.sampler.seed += 1 + epoch
+
+    def __iter__(self):
+        for ids, inputs, labels in super().__iter__():
+            yield {"batch": (ids, inputs + torch.rand(()), labels)}
+
+
+@row("rank=1,step=14,at=after-step", needs=TRAINER, **KEPT)
+def trainer_with_a_kept_subclass(job):
+    loader = Reshuffling(data := Points(), 4, sampler=DistributedSampler(data))
+    return fit_with_trainer(job, WithLoss(nn.Dropout(0.3)), loader)
 
 
 # ------------------------------------------------------------ Lightning
@@ -207,6 +268,43 @@ def lightning_with_dropout_and_buffers(job):
 def lightning_with_a_backbone_that_thaws(job):
     options = {"thaws_in": 1, "strategy": "ddp_find_unused_parameters_true"}
     return fit_with_lightning(job, net(), DataLoader(Points(), 4), **options)
+
+
+@row("rank=1,step=6,at=second-batch rank=0,step=8", needs=LIGHTNING, is_stopped=True, **KEPT)
+def lightning_with_a_kept_stream(job):
+    """Lightning reads one batch ahead to find the last one, whose step is short."""
+    loader = DataLoader(InOrder(Noisy(84), job.rank, job.world_size), 4)
+    model, held_out = net(nn.Dropout(0.3)), DataLoader(Points(8), 4)
+    return fit_with_lightning(job, model, loader, held_out, accumulate_grad_batches=3)
+
+
+@row("rank=0,step=14", needs=LIGHTNING, **KEPT)
+def lightning_with_kept_ready_batches(job):
+    loader = DataLoader(list(DataLoader(Points(), 4)), None, shuffle=True, num_workers=1)
+    return fit_with_lightning(job, net(nn.Dropout(0.3)), loader, limit_train_batches=10)
+
+
+@row("rank=1,step=14", needs=LIGHTNING, **KEPT)
+def fabric_with_kept_loaders(job):
+    """Fabric gets a loader before `job.loader`, one after it, and one that the job rebuilds."""
+    import lightning
+
+    fabric = lightning.Fabric(accelerator="cpu", strategy="ddp", devices=job.world_size)
+    fabric.launch()
+    data, keep = Points(), job.loader if "resilient" in sys.modules else lambda loader: loader
+    first = keep(fabric.setup_dataloaders(DataLoader(data, 4, shuffle=True)))
+    second, third = fabric.setup_dataloaders(
+        keep(DataLoader(Noisy(), 4, shuffle=True)),
+        keep(DataLoader(data, 4, sampler=DistributedSampler(data, seed=1))),
+    )
+    model = net(nn.Dropout(0.3))
+    wrapped, optimizer = fabric.setup(model, adam(model))
+    job.protect(model=wrapped, optimizer=optimizer, first=first, second=second, third=third)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batches in zip(third, first, second, strict=False):
+            fabric.backward(loss_of(wrapped, map(torch.cat, zip(*batches, strict=True))))
+            update(optimizer)
+    return {"model": model}
 
 
 @row(needs=LIGHTNING, refusal="freezes parameters before DDP sees them")

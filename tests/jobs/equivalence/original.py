@@ -157,7 +157,7 @@ class PlainJob:
     def protect(self, **objects: Any) -> None:
         pass
 
-    def adapt(self, trainer: Any) -> None:
+    def adapt(self, trainer: Any, rebuild: bool | None = None) -> None:
         pass
 
     def commit(self) -> None:

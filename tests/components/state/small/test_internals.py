@@ -50,7 +50,9 @@ def set_up(call):
         ("trainer.metric = max; trainer.metric = len", "", ""),
         ("data.samples = data.samples + 1", "", "data.samples"),
         ("data.reader = iter([]); data.is_open = True", "data.reader = iter([])", "data.is_open"),
-        ("data.validation = TensorDataset(data.samples)", "", ""),
+        ("data.validation = TensorDataset(data.samples)", "", "data.validation"),
+        ("trainer.inner = TensorDataset(data.samples)", "", "trainer.inner"),
+        ("def val_dataloader(d): d.val = TensorDataset(d.samples)\nval_dataloader(data)", "", ""),
     ],
 )
 def test_a_line_names_the_assignments_that_are_lost(before, after, named):

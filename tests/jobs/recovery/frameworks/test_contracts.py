@@ -155,14 +155,14 @@ def check_refusals(out: str) -> None:
             job.adapt(trainer_of_transformers(out, auto_find_batch_size=True))
         trainer = trainer_of_transformers(out)
         trainer.get_train_dataloader = lambda: DataLoader([0], batch_size=None)
-        job.adapt(trainer)
+        job.adapt(trainer, rebuild=True)
         with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
             trainer.train()
         with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
             callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
             job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
         with pytest.raises(resilient.ConfigError, match="a loader of Fabric counts the epochs"):
-            job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])))
+            job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])), rebuild=True)
         TRAINER["transformers/trainer"] += " _gone"
         with pytest.raises(resilient.ConfigError, match="release of transformers lacks _gone"):
             job.adapt(trainer)

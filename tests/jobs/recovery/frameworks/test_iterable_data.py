@@ -1,4 +1,4 @@
-"""The frameworks train on iterable data, which the job divides among the ranks.
+"""The frameworks train on iterable data, which the job divides unless it has `--keep`.
 
 The data has 203 samples. With global batches of 16, the last step of an epoch has 11 samples, so a
 rank gets padding there.
@@ -44,8 +44,18 @@ BY_EPOCH = {
         ("accelerate", ["--stream"]),
         ("lightning", ["--stream"]),
         ("lightning", ["--stream", options(accumulate_grad_batches=2, val_check_interval=4)]),
+        ("lightning", ["--stream", "--keep", options(accumulate_grad_batches=3, max_epochs=3)]),
     ],
-    ids=["datasets", "trainer", "sharded", "uneven", "accelerate", "lightning", "accumulated"],
+    ids=[
+        "datasets",
+        "trainer",
+        "sharded",
+        "uneven",
+        "accelerate",
+        "lightning",
+        "accumulated",
+        "kept",
+    ],
 )
 def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
     expected = reference(unbroken, name, *arguments)

@@ -75,10 +75,14 @@ def test_fewer_ranks_train_on_the_same_batches(launch, unbroken):
     torch.testing.assert_close(got["model"], expected["model"], rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.parametrize("step, interval", [(19, 0.5), (26, 1.0)], ids=["within", "at the end"])
-def test_a_checkpoint_of_the_trainer(launch, unbroken, step, interval):
+@pytest.mark.parametrize(
+    "step, interval, more",
+    [(19, 0.5, []), (26, 1.0, []), (19, 0.5, ["--keep"])],
+    ids=["within", "at the end", "with the state of a kept loader"],
+)
+def test_a_checkpoint_of_the_trainer(launch, unbroken, step, interval, more):
     """The job begins with it. After a fault, the state in memory counts, which is newer."""
-    arguments = ("--no-dropout", "--no-stop", options(val_check_interval=interval))
+    arguments = ("--no-dropout", "--no-stop", options(val_check_interval=interval), *more)
     whole = reference(unbroken, "lightning", *arguments)
     (checkpoint,) = whole.out.glob(f"checkpoints/*step={step}.ckpt")
     for faults in ((), ("--inject=kill:rank=1,step=4",)):

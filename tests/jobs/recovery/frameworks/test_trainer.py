@@ -93,9 +93,10 @@ def test_a_checkpoint_of_the_trainer(launch, unbroken):
     assert_resumed(resumed, 40)
     got, expected = (final_state(run.out)["model"] for run in (resumed, whole))
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
-    run = finish(launch, "trainer", resume, faults=["--inject=kill:rank=1,step=3"])
-    assert run.generations == 2, run.text()
-    assert_same_state(run, resumed)
+    for more in ([], ["--keep"]):
+        run = finish(launch, "trainer", resume, *more, faults=["--inject=kill:rank=1,step=3"])
+        assert run.generations == 2, run.text()
+        assert_same_state(run, resumed)
 
 
 def test_a_job_that_is_started_again_on_more_ranks(launch, unbroken, tmp_path):

@@ -22,7 +22,7 @@ from lightning.pytorch.strategies import ModelParallelStrategy
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
@@ -88,6 +88,11 @@ class Data(L.LightningDataModule):
         self.train, self.val = TensorDataset(x[:203], y[:203]), TensorDataset(x[203:], y[203:])
 
     def train_dataloader(self):
+        if ARGS.keep and not ARGS.stream:
+            from torchdata.stateful_dataloader import StatefulDataLoader
+
+            sampler = DistributedSampler(self.train, shuffle=False)
+            return StatefulDataLoader(self.train, ARGS.batch_size, sampler=sampler)
         if ARGS.stream:
             kind = script_parts.Stream if ARGS.in_order else Rotating
             data = TensorDataset(*self.train[:192]) if ARGS.in_order else self.train
@@ -208,7 +213,7 @@ def main(job: resilient.Job) -> None:
         ],
         **{**options, **ARGS.options},
     )
-    job.adapt(trainer)
+    job.adapt(trainer, rebuild=script_parts.rebuild(ARGS, ARGS.stream or ARGS.in_order))
     trainer.fit(model, datamodule=Data(), ckpt_path=ARGS.resume)
     if ARGS.no_stop and not (ARGS.stream or ARGS.resume or ARGS.plain):
         assert job._call.context.page.read().total_steps == job.step, "another total was shown"

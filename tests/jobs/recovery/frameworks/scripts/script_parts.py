@@ -20,6 +20,7 @@ from tests.support.waiting import wait_at_gate
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--stream", action="store_true", help="train on an IterableDataset")
+    parser.add_argument("--keep", action="store_true", help="keep the loader of the trainer")
     parser.add_argument("--in-order", action="store_true", help="do not shuffle")
     parser.add_argument("--leave-out", type=int, metavar="STEP", help="make no update in this step")
     parser.add_argument("--damaged", type=int, metavar="INDEX", help="this sample raises an error")
@@ -32,6 +33,11 @@ def pass_gate(args: argparse.Namespace, step: int) -> None:
     stops.pass_step(args.out, step)
     if args.gate_every and step and step % args.gate_every == 0:
         wait_at_gate(lambda: (args.out / f"go-{step}").exists() or (args.out / "go").exists())
+
+
+def rebuild(args: argparse.Namespace, is_whole: bool) -> bool | None:
+    """Return the argument of `job.adapt`. is_whole: the job must divide the data."""
+    return False if args.keep else is_whole or None
 
 
 class Stream(IterableDataset):
@@ -61,7 +67,7 @@ def run(main: Callable[[Any], None], *, is_plain: bool) -> None:
         world_size=int(os.environ.get("WORLD_SIZE", "1")),
         step=None,
         device=torch.device("cuda" if torch.cuda.is_available() else "cpu"),
-        adapt=lambda trainer: None,
+        adapt=lambda trainer, **options: None,
         protect=lambda **objects: None,
         loader=lambda *arguments, accumulate, **options: DataLoader(*arguments, **options),
         epochs=range,

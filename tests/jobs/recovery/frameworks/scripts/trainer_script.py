@@ -183,7 +183,7 @@ def main(job: resilient.Job) -> None:
         data_collator=pad,
         callbacks=[Dies(), Clips(), LeavesOut(), EarlyStoppingCallback(99 if ARGS.no_stop else 10)],
     )
-    job.adapt(trainer)
+    job.adapt(trainer, rebuild=script_parts.rebuild(ARGS, ARGS.stream or bool(ARGS.files)))
     trainer.train(resume_from_checkpoint=ARGS.resume)
     metrics = trainer.evaluate()
     log = [
