@@ -169,7 +169,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._first_epoch = self._num_epochs_begun = 0
         self._continues = job.step > 0  # until the trainer has come to the step
         self._skips_data = True  # as the script has asked; `run_epoch` overwrites the argument
-        self._is_training = False
+        self._wants_loader = False  # from the call of `train` until everything is protected
         self._has_evaluated = False  # before the restored step
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = patch(trainer, "train", lambda _: self.train)
@@ -218,12 +218,14 @@ class HuggingFaceAdapter(TrainerCallback):
         if self._continues:
             resume_from_checkpoint = None
             self._trainer.args.eval_on_start = False
-        self._resume = resume_from_checkpoint
+        self._resume, self._wants_loader = resume_from_checkpoint, True
         self._keep_run_directory()
         return self._train(resume_from_checkpoint, *args, **kwargs)
 
     def get_train_dataloader(self) -> Any:
         """Replaces `Trainer.get_train_dataloader`."""
+        if not self._wants_loader:
+            return self._make_loader()  # the script reads it by itself, as for an evaluation
         notes: list[tuple[Any, Any, list[int]]] = []
 
         def note(prepare: Any, plain: Any, *args: Any, **kwargs: Any) -> Any:
@@ -235,8 +237,6 @@ class HuggingFaceAdapter(TrainerCallback):
         with ExitStack() as block:
             patch(trainer.accelerator, "prepare_data_loader", around(note), until=block)
             loader: Any = self._make_loader()
-        if self._is_training:
-            return loader  # the script reads it by itself, as for an evaluation
         plain, is_same = loader, False
         for given, prepared, settings in notes:
             if prepared is loader:
@@ -306,7 +306,7 @@ class HuggingFaceAdapter(TrainerCallback):
             objects["reference"] = trainer.ref_model
         self._job.show_total(state.max_steps)
         self._job.protect(objects)
-        self._is_training = True
+        self._wants_loader = False
         if self._kept is not None and not self._state.is_over:
             self._kept.restore()
         keys = (key for entry in trainer.state.log_history for key in entry)

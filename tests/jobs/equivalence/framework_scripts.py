@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import sys
 import tempfile
 
@@ -86,6 +87,7 @@ def accelerate_with_shuffling_and_dropout(job):
 @row("rank=1,step=6", needs=ACCELERATE, **KEPT)
 def accelerate_prepares_a_kept_loader(job):
     """Accelerate reads one batch ahead, which the noise and the dropout show."""
+    random.seed(job.rank)
     loader = DataLoader(Noisy(83), 4, shuffle=True)
     return fit_with_accelerate(job, net(nn.Dropout(0.3)), lambda _: loader, accumulate=3)
 
@@ -273,6 +275,7 @@ def lightning_with_a_backbone_that_thaws(job):
 @row("rank=1,step=6,at=second-batch rank=0,step=8", needs=LIGHTNING, is_stopped=True, **KEPT)
 def lightning_with_a_kept_stream(job):
     """Lightning reads one batch ahead to find the last one, whose step is short."""
+    random.seed(job.rank)
     loader = DataLoader(InOrder(Noisy(84), job.rank, job.world_size), 4)
     model, held_out = net(nn.Dropout(0.3)), DataLoader(Points(8), 4)
     return fit_with_lightning(job, model, loader, held_out, accumulate_grad_batches=3)
@@ -291,7 +294,8 @@ def fabric_with_kept_loaders(job):
 
     fabric = lightning.Fabric(accelerator="cpu", strategy="ddp", devices=job.world_size)
     fabric.launch()
-    data, keep = Points(), job.loader if "resilient" in sys.modules else lambda loader: loader
+    random.seed(job.rank)
+    data, keep = Points(), job.loader if sys.modules["resilient"] else lambda loader: loader
     first = keep(fabric.setup_dataloaders(DataLoader(data, 4, shuffle=True)))
     second, third = fabric.setup_dataloaders(
         keep(DataLoader(Noisy(), 4, shuffle=True)),

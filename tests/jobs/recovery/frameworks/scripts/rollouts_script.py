@@ -28,6 +28,7 @@ parser.add_argument("kind", choices=["GRPO", "RLOO"])
 parser.add_argument("options", type=json.loads, help="of the configuration")
 parser.add_argument("--plain", action="store_true")
 parser.add_argument("--learning-reward", action="store_true")
+parser.add_argument("--stream", action="store_true")
 ARGS = parser.parse_args()
 sys.modules["wandb"] = None  # nothing reports to it, but TRL would import it in each rank
 WORDS = ["<pad>", "<eos>", *(f"w{number}" for number in range(22))]
@@ -82,11 +83,12 @@ def main(job: resilient.Job) -> None:
         "save_strategy": "no", "logging_steps": 4, "report_to": "none", "disable_tqdm": True,
     }  # fmt: skip
     prompts = [" ".join([WORDS[2 + n % 22]] * (1 + n // 22)) for n in range(24)]
+    data = Dataset.from_dict({"prompt": prompts})
     trainer = Trainer(
         model=MODEL,
         reward_funcs=reward,
         args=getattr(trl, f"{ARGS.kind}Config")(str(ARGS.out), **options | ARGS.options),
-        train_dataset=Dataset.from_dict({"prompt": prompts}),
+        train_dataset=data.to_iterable_dataset() if ARGS.stream else data,
         processing_class=make_tokenizer(),
     )
     job.adapt(trainer, **({"scores": scores} if ARGS.learning_reward else {}))
