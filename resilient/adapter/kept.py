@@ -52,6 +52,9 @@ class KeptFrameworkLoader(KeptLoader):
         """The number of batches of this epoch that the framework has received, or has skipped."""
         return max(self._num_given, self._num_to_skip)
 
+    def why_fixed(self) -> str:
+        return f"is kept as the trainer has made it. To allow other sizes, pass {self._REBUILD}"
+
     # ------------------------------------------------------------ a pass
 
     def __iter__(self) -> Iterator[Any]:

@@ -177,7 +177,7 @@ def trainer_with_a_stream(job):
 @row("rank=0,step=6 rank=1,step=8", needs=TRAINER, is_stopped=True, **KEPT)
 def trainer_with_a_kept_stream(job):
     """Rank 0 reads for all ranks. Accelerate pads the last batch, and the last step is short."""
-    options = {"max_steps": 11, "gradient_accumulation_steps": 3}
+    options = {"max_steps": 17, "gradient_accumulation_steps": 3}
     return fit_with_trainer(job, WithLoss(nn.Dropout(0.3)), InOrder(Noisy(83)), **options)
 
 
@@ -272,13 +272,13 @@ def lightning_with_a_backbone_that_thaws(job):
     return fit_with_lightning(job, net(), DataLoader(Points(), 4), **options)
 
 
-@row("rank=1,step=6,at=second-batch rank=0,step=8", needs=LIGHTNING, is_stopped=True, **KEPT)
+@row("rank=1,step=8,at=second-batch rank=0,step=12", needs=LIGHTNING, is_stopped=True, **KEPT)
 def lightning_with_a_kept_stream(job):
     """Lightning reads one batch ahead to find the last one, whose step is short."""
     random.seed(job.rank)
     loader = DataLoader(InOrder(Noisy(84), job.rank, job.world_size), 4)
     model, held_out = net(nn.Dropout(0.3)), DataLoader(Points(8), 4)
-    return fit_with_lightning(job, model, loader, held_out, accumulate_grad_batches=3)
+    return fit_with_lightning(job, model, loader, held_out, accumulate_grad_batches=2)
 
 
 @row("rank=0,step=14", needs=LIGHTNING, **KEPT)

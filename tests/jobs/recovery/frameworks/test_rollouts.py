@@ -52,6 +52,7 @@ def rows(out: Path, name: str) -> list[tuple[int, str, str]]:
         ("GRPO", {"beta": 0.1, "use_adaptive_entropy": True, "entropy_target": 9.0}, ()),
         ("GRPO", REUSE | SYNC, ()),
         ("GRPO", {}, ("--learning-reward",)),
+        ("GRPO", REUSE, ("--stream",)),
         ("RLOO", {"beta": 0.1}, ()),
         ("RLOO", REUSE | SYNC, ()),
     ],

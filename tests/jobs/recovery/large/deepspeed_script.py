@@ -29,6 +29,7 @@ parser.add_argument("--stop-after", type=int)
 parser.add_argument(
     "--accumulate", type=int, default=2, help="the batches of the 8 samples of a step"
 )
+parser.add_argument("--keep", action="store_true", help="pass a list of batches")
 parser.add_argument("--stream", action="store_true", help="rank 1 lacks the batches of one step")
 parser.add_argument("--loader-accumulate", type=int, help="if it differs from --accumulate")
 for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
@@ -102,6 +103,8 @@ def with_loop(job) -> None:
         source, options = (shard, {}) if args.stream else (data, {"shuffle": True})
         accumulate = args.loader_accumulate or args.accumulate
         loader = job.loader(source, 8 // args.accumulate, accumulate=accumulate, **options)
+        if args.keep:
+            loader = job.loader(list(DataLoader(data, 4, sampler=DistributedSampler(data))))
         objects = {"model": model} if args.naive else {"engine": engine, "optimizer": zero}
         job.protect(loader=loader, scheduler=None if args.forget else own, **objects)
     update = zero.optimizer.step

@@ -86,6 +86,7 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
         ("", "--offload --nvme", 'offload_optimizer to "cpu"'),
         ("", "--naive", "write job.protect(engine=engine"),
         ("", "--batches=9", "use a multiple of 2"),
+        ("", "--batches=9 --keep", "use a multiple of 2"),
         ("", "--stream --loader-accumulate=1", "pass accumulate=2"),
         ("", "--own-scheduler --forget", "would reset the ExponentialLR"),
     ],
