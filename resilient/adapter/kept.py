@@ -37,7 +37,6 @@ class KeptFrameworkLoader(KeptLoader):
 
     def __init__(self, context: LoaderContext, iterable: Any, **options: Any) -> None:
         self.looks_ahead = False
-        self._held: list[Any] = []  # the batch that was read ahead, or `END`
         # These two come from a checkpoint of the framework, which only the first call loads.
         self._num_to_skip, self._first_state = 0, b""
         self._has_first_state = self._has_asked = False
@@ -71,7 +70,7 @@ class KeptFrameworkLoader(KeptLoader):
             return
         self._journal.adopt(self._journal.open())
         self._is_looping, self._began_s = True, time.monotonic()
-        self._held = [self._read()] if self.looks_ahead else []
+        self._journal.held = [self._read()] if self.looks_ahead else []
         while self._num_given < self._num_to_skip and self._take() is not END:
             self._hooks.progress()
             self._hooks.check_interrupted()
@@ -98,15 +97,19 @@ class KeptFrameworkLoader(KeptLoader):
         self._name_long_pass()
 
     def _take(self) -> Any:
-        self._held.append(self._read())
-        self.is_at_end = self._held[-1] is END
-        batch = self._held.pop(0)
+        journal = self._journal
+        batch = newest = journal.for_loop(journal.held[0] if journal.held else self._read())
+        if isinstance(batch, ReadError):
+            self._blame(batch.error)
+        elif journal.held:
+            newest = journal.held[0] = self._read()
+        self.is_at_end = newest is END
         self._num_given += batch is not END
         return batch
 
     def end_epoch(self) -> None:
         super().end_epoch()
-        self._held, self._num_to_skip = [], 0
+        self._num_to_skip = 0
 
     # ------------------------------------------------------------ after a fault
 
@@ -120,19 +123,13 @@ class KeptFrameworkLoader(KeptLoader):
             self.iterable.load_state_dict(load(self._first_state))
         super().begin_training(self._name)
 
-    def seek(self) -> None:
+    def seek(self, *, with_end: bool = True) -> None:
         if self._way is None:
             return
-        journal, log = self._journal, self._journal.passes[-1]
-        has_ended, journal.repeated = log.has_ended, [END]
-        super().seek()
-        (newest,), journal.repeated = journal.repeated, None
-        self._is_looping, self.is_at_end = True, has_ended
-        if has_ended:
-            newest = journal.read()
-        if self.looks_ahead:
-            self._held = [newest]
-            self._num_given -= newest is not END
+        self._journal.held = [END] if self.looks_ahead else []
+        super().seek(with_end=with_end)
+        self._is_looping, self.is_at_end = True, self._journal.passes[-1].has_ended
+        self._num_given -= self.looks_ahead and not self.is_at_end
 
     # ------------------------------------------------------------ checkpoints of the framework
 

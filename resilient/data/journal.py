@@ -177,7 +177,8 @@ class Journal:
         passes: all passes of the training so far.
         iterator: of the newest pass. None: it is over, or was not found again yet.
         why_no_state: the reason why the newest state of the loader cannot be used, or "".
-        repeated: if this is a list, its only item becomes each batch that is read again.
+        held: empty, or the result of the newest read if the loop gets each batch one read late.
+            A recovery then produces it again.
 
     Args:
         begin: returns a new iterator of the loader for an epoch.
@@ -194,7 +195,7 @@ class Journal:
     ) -> None:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
-        self.repeated: list[Any] | None = None
+        self.held: list[Any] = []
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
         self._per_step, self._state_every = per_step, state_every * per_step
@@ -364,7 +365,7 @@ class Journal:
 
     def drop(self) -> None:
         """Release the iterator, as the script would at the end of its loop."""
-        self.iterator = self._opened = None
+        self.iterator, self._opened, self.held = None, None, []
 
     def end_batches(self) -> None:
         """Note the variables, with which the next epoch may begin."""
@@ -540,16 +541,19 @@ class Journal:
                 self.drop()
         self.variables.write(self._before_epoch)
 
-    def repeat_pass(self, way: Way) -> None:
+    def repeat_pass(self, way: Way, *, with_end: bool) -> None:
         """Bring the loader to its position in the current epoch, after `repeat_epochs`.
+
+        Args:
+            with_end: also repeat the read that has found the end, because the loop will not.
 
         Raises:
             OtherBatches: the way has failed.
         """
         log, threads = self.passes[-1], frozenset(threading.enumerate())
-        log.reads, log.used, log.has_ended = log.used or log.reads, None, False
+        log.reads, log.used, log.has_ended = log.used or log.reads, None, log.has_ended and with_end
         log.failed = [index for index in log.failed if index < log.reads.num]
-        self._repeat(len(self.passes) - 1, way, log.reads.num)
+        self._repeat(len(self.passes) - 1, way, log.reads.num + log.has_ended)
         self._watch_scalars(threads)
 
     def _repeat(self, number: int, way: Way, stop: int) -> None:
@@ -603,7 +607,9 @@ class Journal:
             if not (is_skipped and log.is_borrowed):
                 raise batch.error
             log.failed.append(index)
-        is_before_skip = index + 1 == log.reads.num or has_step(log.skipped, index + 1)
+        self.held = [batch] * len(self.held)
+        num_given = log.reads.num - len(self.held)
+        is_before_skip = index + 1 == num_given or has_step(log.skipped, index + 1)
         if is_before_skip and not is_skipped and 0 in self._hooks.next_skips:
             self._keep_substitute(batch)
         return batch

@@ -445,11 +445,11 @@ class KeptLoader(StandIn, Replicated):
                     f"as rank {donor}. It can verify only the first batch of the epoch"
                 )
 
-    def seek(self) -> None:
-        """Find the position in the current epoch, unless this was done."""
+    def seek(self, *, with_end: bool = False) -> None:
+        """Find the position in the current epoch, unless this was done; see `repeat_pass`."""
         if (way := self._way) is not None:
             with self._attempt(way):
-                self._journal.repeat_pass(way)
+                self._journal.repeat_pass(way, with_end=with_end)
             self._way = None
 
     @contextmanager
