@@ -216,6 +216,8 @@ class Shuffler:
         """
         if self.is_whole or self._is_known_to_move:
             return ""
+        if len(self._placed) > 1 and "num_processes" in _place_of(self._placed[-1]):  # Accelerate
+            return "divides the share of a rank again: give it a sampler of the whole data"
         try:
             with self._set_apart():
                 why = self._try_moves(num_shards, cuts)

@@ -16,7 +16,7 @@ from tests.jobs.equivalence.parts import NUM_EPOCHS, Points, adam, fit, loss_of,
 from tests.jobs.equivalence.scripts import RANDOM, Noisy
 from tests.jobs.equivalence.table import row
 
-KEPT = {"without": ("fewer", "resize")}
+FIXED_SIZE = {"without": ("fewer", "resize")}
 
 
 class InOrder(IterableDataset):
@@ -84,7 +84,7 @@ def accelerate_with_shuffling_and_dropout(job):
     return fit_with_accelerate(job, net(nn.Dropout(0.3)), Points(), shuffle=True)
 
 
-@row("rank=1,step=6", needs=ACCELERATE, **KEPT)
+@row("rank=1,step=6", needs=ACCELERATE, **FIXED_SIZE)
 def accelerate_prepares_a_kept_loader(job):
     """Accelerate reads one batch ahead, which the noise and the dropout show."""
     random.seed(job.rank)
@@ -92,7 +92,7 @@ def accelerate_prepares_a_kept_loader(job):
     return fit_with_accelerate(job, net(nn.Dropout(0.3)), lambda _: loader, accumulate=3)
 
 
-@row("rank=0,step=23", needs=(*ACCELERATE, "torchdata.stateful_dataloader"), **KEPT)
+@row("rank=0,step=23", needs=(*ACCELERATE, "torchdata.stateful_dataloader"), **FIXED_SIZE)
 def accelerate_has_prepared_a_kept_loader(job):
     def prepared(accelerator):
         accelerator.dataloader_config.use_stateful_dataloader = True
@@ -101,9 +101,9 @@ def accelerate_has_prepared_a_kept_loader(job):
     return fit_with_accelerate(job, net(), prepared)
 
 
-@row("rank=0,step=8", needs=ACCELERATE)
+@row("rank=0,step=8", needs=ACCELERATE, **FIXED_SIZE)
 def accelerate_with_a_distributed_sampler(job):
-    """Accelerate divides the share of each rank again."""
+    """Accelerate divides the share of each rank again, so the job keeps its size."""
     loader = DataLoader(data := Points(), 4, sampler=DistributedSampler(data))
     return fit_with_accelerate(job, net(), lambda _: loader)
 
@@ -174,7 +174,7 @@ def trainer_with_a_stream(job):
     return fit_with_trainer(job, WithLoss(), InOrder(Points()), rebuild=True, max_steps=20)
 
 
-@row("rank=0,step=6 rank=1,step=8", needs=TRAINER, is_stopped=True, **KEPT)
+@row("rank=0,step=6 rank=1,step=8", needs=TRAINER, is_stopped=True, **FIXED_SIZE)
 def trainer_with_a_kept_stream(job):
     """Rank 0 reads for all ranks. Accelerate pads the last batch, and the last step is short."""
     options = {"max_steps": 17, "gradient_accumulation_steps": 3}
@@ -190,7 +190,7 @@ class Reshuffling(DataLoader):
             yield {"batch": (ids, inputs + torch.rand(()), labels)}
 
 
-@row("rank=1,step=14,at=after-step", needs=TRAINER, **KEPT)
+@row("rank=1,step=14,at=after-step", needs=TRAINER, **FIXED_SIZE)
 def trainer_with_a_kept_subclass(job):
     loader = Reshuffling(data := Points(), 4, sampler=DistributedSampler(data))
     return fit_with_trainer(job, WithLoss(nn.Dropout(0.3)), loader)
@@ -272,7 +272,7 @@ def lightning_with_a_backbone_that_thaws(job):
     return fit_with_lightning(job, net(), DataLoader(Points(), 4), **options)
 
 
-@row("rank=1,step=8,at=second-batch rank=0,step=12", needs=LIGHTNING, is_stopped=True, **KEPT)
+@row("rank=1,step=8,at=second-batch rank=0,step=12", needs=LIGHTNING, is_stopped=True, **FIXED_SIZE)
 def lightning_with_a_kept_stream(job):
     """Lightning reads one batch ahead to find the last one, whose step is short."""
     random.seed(job.rank)
@@ -281,13 +281,13 @@ def lightning_with_a_kept_stream(job):
     return fit_with_lightning(job, model, loader, held_out, accumulate_grad_batches=2)
 
 
-@row("rank=0,step=14", needs=LIGHTNING, **KEPT)
+@row("rank=0,step=14", needs=LIGHTNING, **FIXED_SIZE)
 def lightning_with_kept_ready_batches(job):
     loader = DataLoader(list(DataLoader(Points(), 4)), None, shuffle=True, num_workers=1)
     return fit_with_lightning(job, net(nn.Dropout(0.3)), loader, limit_train_batches=10)
 
 
-@row("rank=1,step=14", needs=LIGHTNING, **KEPT)
+@row("rank=1,step=14", needs=LIGHTNING, **FIXED_SIZE)
 def fabric_with_kept_loaders(job):
     """Fabric gets a loader before `job.loader`, one after it, and one that the job rebuilds."""
     import lightning
