@@ -23,7 +23,8 @@ class Division:
         is_shared: each replica has several ranks, which must all get the same batches.
         size_multiple: with `equal_batches`, this number divides the size of each local batch.
         is_summed: see `Dealer`.
-        fills_steps: the last step of iterable data is padded to `accumulate` rounds.
+        fills_steps: the last step of iterable data is padded to `accumulate` rounds, as it
+            always is with `exact`.
     """
 
     batch_size: int | None

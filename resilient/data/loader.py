@@ -192,7 +192,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
             context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
             is_summed=self._normalization is Normalization.STEP,
-            fills_steps=context.exact or isinstance(self, FrameworkLoader),
+            fills_steps=isinstance(self, FrameworkLoader),
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
         self._pin = (

@@ -161,7 +161,7 @@ class Stream:
                 raise ConfigError(f"the data of job.loader() is empty in epoch {position.epoch}")
             return None
         num_rounds = division.accumulate
-        if not sums.num_unfinished and not division.fills_steps:
+        if not sums.num_unfinished and not (division.fills_steps or division.exact):
             longest = max(record.length or 0 for record in self._records.values())
             num_rounds = longest - position.num_before * division.accumulate
         self._contents = self._grouped([batches[:num_rounds] for batches in by_shard])
