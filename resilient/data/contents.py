@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+import argparse
 import copy
 import dataclasses
+import functools
+import mmap
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from pathlib import PurePath
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any
 
+import msgspec
+import numpy
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from resilient.imports import is_script_module
+from resilient.state.fingerprint import checksums_of, hash_of
+from resilient.state.objects.marks import MAX_COST, without_repeats
 from resilient.state.objects.values import is_plain_object
-from resilient.state.objects.walk import ATOMS, attributes_of
+from resilient.state.objects.walk import ATOMS, attributes_of, is_of_runtime, is_readable
 from resilient.torch_private.tensors import local_tensor
 
 _MAX_ELEMENTS = 4096
@@ -72,6 +84,11 @@ class BatchChecksum:
         devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
         self._events = [torch.accelerator.current_stream(one).record_event() for one in devices]
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether `value` would not wait."""
+        return all(event.query() for event in self._events)
+
     def value(self) -> int:
         """Return 32 bits, or 0 if the batch shows nothing. This waits only for the work that a GPU
         had got before the batch."""
@@ -126,3 +143,133 @@ def copy_containers(data: Any) -> Any:
         if isinstance(leaf, (Tensor, list))
     }
     return copy.deepcopy(data, copies)
+
+
+# ---------------------------------------------------------------- whole values
+
+_BYTE_COST, _ITEM_COST, _OBJECT_COST = 1 << 2, 1 << 8, 1 << 15
+_NUM_TRIED = 16  # the items from which the cost of a long container is estimated
+
+
+class Hasher:
+    """Hashes the whole content of values, with the same result in each process.
+
+    All values together may cost `MAX_COST`, which is 1 GiB of arrays or some millions of items.
+    Files, models, generators and the objects of libraries that hold no data show only their class.
+
+    Args:
+        names: the text that stands for an object, by its id.
+    """
+
+    def __init__(self, names: Mapping[int, str] | None = None) -> None:
+        self._names, self._cost = names or {}, 0
+        self._seen: set[int] = set()
+
+    def hash_of(self, value: Any, without: str = "") -> bytes:
+        """Return b"" if the value is too large, or cannot be read. This waits for its device.
+
+        Args:
+            without: a text that is removed from all strings.
+        """
+        before, self._seen = self._cost, set()
+        self._format: Any = msgspec.json if without else msgspec.msgpack
+        try:
+            data = self._encode(value)
+            return hash_of(data.replace(without.encode(), b"") if without else data)
+        except Exception:  # a thread may also change the value meanwhile
+            self._cost = before + min(self._cost - before, MAX_COST // _NUM_TRIED)
+            return b""
+
+    def _charge(self, cost: int) -> None:
+        self._cost += cost
+        if self._cost > MAX_COST:
+            raise OverflowError
+
+    def _encode(self, value: Any) -> bytes:
+        """Estimate the cost of a long container first, because its bytes may not fit the memory."""
+        if id(value) in self._names:
+            value = self._names[id(value)]
+        elif isinstance(value, (dict, list, tuple, set)):
+            items = value.items() if isinstance(value, dict) else value
+            if len(value) <= _NUM_TRIED:
+                return b"[%b]" % b",".join(map(self._encode, items))
+            before, seen = self._cost, set(self._seen)
+            some = self._format.encode(list(islice(items, _NUM_TRIED)), enc_hook=self._plain)
+            of_hooks = (self._cost - before) * len(value) // _NUM_TRIED
+            self._charge(
+                of_hooks + len(value) * (_ITEM_COST + _BYTE_COST * len(some) // _NUM_TRIED)
+            )
+            self._cost, self._seen = self._cost - of_hooks, seen
+        elif dataclasses.is_dataclass(value) or isinstance(value, (bytes, bytearray)):
+            value = self._plain(value)
+        return self._format.encode(value, enc_hook=self._plain)  # type: ignore[no-any-return]
+
+    def _plain(self, value: Any) -> Any:
+        self._charge(_OBJECT_COST)
+        if id(value) in self._names:
+            return self._names[id(value)]
+        if isinstance(value, (PurePath, range, numpy.generic, type)):
+            return str(value)
+        if isinstance(value, (bytes, bytearray)):
+            value = numpy.frombuffer(value, "u1")
+        if isinstance(value, (Tensor, numpy.ndarray)):
+            return tuple(value.shape), self._of_array(value)
+        is_new = id(value) not in self._seen
+        self._seen.add(id(value))
+        content = _content_of(value) if is_new else ()
+        return type(value).__name__, list(map(self._inner, content))
+
+    def _of_array(self, array: Any) -> Any:
+        if isinstance(array, Tensor):
+            if not is_readable(array):
+                return None
+            array = without_repeats(local_tensor(array.detach()))
+            self._charge(array.nbytes)
+            return hash_of(array.contiguous()) if array.is_cpu else checksums_of({"": array})
+        base = array
+        while isinstance(base, (numpy.ndarray, memoryview)):
+            base = base.obj if isinstance(base, memoryview) else base.base
+        if isinstance(base, mmap.mmap):
+            return None  # a file outlives a fault
+        if array.dtype.hasobject:
+            self._charge(array.size * _ITEM_COST // 2)
+            return self._inner(array.ravel().tolist())
+        self._charge((array := without_repeats(array)).nbytes)
+        return hash_of(numpy.ascontiguousarray(array).reshape(-1).view("u1").data)
+
+    def _inner(self, value: Any) -> Any:
+        return msgspec.Raw(self._encode(value))  # nobody decodes these bytes
+
+
+def _content_of(value: Any) -> Iterable[Any]:
+    """Return what an object consists of, if it can belong to the data."""
+    kind = type(value)
+    if kind in (FunctionType, MethodType):
+        cells = (cell.cell_contents for cell in getattr(value, "__closure__", None) or ())
+        given = *cells, *(getattr(value, "__defaults__", None) or ())
+        return value.__qualname__, [part for part in given if type(part) in ATOMS]
+    if kind is functools.partial:
+        return value.func, value.args, value.keywords
+    if kind is deque:
+        return [list(value)]
+    if hasattr(kind, "iloc"):
+        return [value.to_numpy()] if value.ndim == 1 else [c.to_numpy() for _, c in value.items()]
+    if kind.__module__ == "multiprocessing.sharedctypes":
+        shared = value.get_obj() if hasattr(kind, "get_obj") else value
+        return [numpy.frombuffer(shared, "u1")[:_MAX_ELEMENTS].copy()]
+    is_of_script = is_plain_object(value) and is_script_module(kind.__module__)
+    if is_of_script or kind in (SimpleNamespace, argparse.Namespace) or is_part(value):
+        return () if is_of_runtime(kind) else attributes_of(value).items()
+    return ()
+
+
+def is_part(value: Any) -> bool:
+    """Return whether an object has attributes, and can be iterated, indexed or called."""
+    kind = type(value)
+    if isinstance(value, (type, Tensor, FunctionType, MethodType)) or not kind.__dictoffset__:
+        return False
+    if isinstance(value, nn.Module):
+        return next(value.parameters(), None) is None  # a transform, and not a model
+    if isinstance(value, Iterator) and kind.__module__.startswith(("torch", "_io")):
+        return False  # its counters belong to its own processes or files
+    return callable(value) or hasattr(kind, "__iter__") or hasattr(kind, "__getitem__")

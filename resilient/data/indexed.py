@@ -5,6 +5,9 @@ continues at the right batch, also with another number of ranks. `sampling` has 
 `gradients.batches` deals them out to the ranks, `workers` has the data workers, and `prefetch` the
 script's prefetcher.
 
+A fault may change the data in ways that no variable shows. So each rank keeps the checksum of its
+newest batch, and loads this batch again after a fault. One line names a difference.
+
 An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
 rank gets what a DataLoader with a `DistributedSampler` would give it.
 """
@@ -13,21 +16,24 @@ from __future__ import annotations
 
 import bisect
 import functools
+import inspect
 import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
-from resilient.data.contents import describe_samples
+from resilient.data.contents import BatchChecksum, describe_samples
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
-from resilient.data.processes import Loader, Loading, LoadRequest, WorkerRandom
+from resilient.data.processes import FORK, Loader, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
+from resilient.data.variables import Values
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import (
     Dealer,
@@ -39,10 +45,15 @@ from resilient.gradients.batches import (
     runs_of,
 )
 from resilient.state.gather import is_equal_on_all_ranks
+from resilient.state.objects.values import dump, load
 from resilient.state.small.rng import Generators, RandomState, set_seed
+from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
+
+PASS = "pass"
+"""The key of `Writes.moments` at which the current pass began."""
 
 SAMPLES = "samples"
 """The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
@@ -63,6 +74,31 @@ class _Random(NamedTuple):
     workers: WorkerRandom | None = None
     ahead: Sequence[Generators] = ()
     draw: Generators | None = None
+
+
+class _Newest(NamedTuple):
+    """The newest batch that a rank has loaded, with all that it has depended on.
+
+    Attributes:
+        place: the epoch, the replica, and the number of data workers.
+        request: the number, the seed and the indices, as a result of `dump`.
+        workers, generators, variables: those before the load. Either the first or the others count.
+    """
+
+    place: tuple[int, int, int]
+    request: bytes
+    workers: WorkerRandom | None
+    generators: Generators
+    variables: Values
+    checksum: int = 0
+
+
+class _Own(NamedTuple):
+    """The small state of a loader. `columns` is the whole checksum of its samples."""
+
+    random: _Random
+    newest: _Newest | None
+    columns: int | None
 
 
 @dataclass(frozen=True, eq=False)
@@ -221,7 +257,14 @@ class Indexed:
         self._workers: Loader | None = None
         if plain.num_workers:
             given = {name: getattr(plain, name) for name in _WORKER_OPTIONS}
-            self._workers = Loader(self._loading, plain.num_workers, given, hooks.check_interrupted)
+            self._workers = Loader(
+                self._loading, plain.num_workers, given, hooks.check_interrupted, hooks.writes
+            )
+        self._generators = RandomState()
+        self._columns: int | None = None
+        self._newest: _Newest | None = None
+        self._unsummed: tuple[_Newest, BatchChecksum] | None = None  # until its device is ready
+        self._is_restored = self._must_verify = False
         self._pass: _Pass | None = None
         self._requests: dict[int, LoadRequest] = {}  # of the newest step, by microbatch
         self._start: DrawStart | None = None  # of the draw of this epoch
@@ -321,10 +364,13 @@ class Indexed:
             self._prepared.set_epoch(position.epoch)
         self._was_moved |= is_moved
         start = self._start if position.num_before else None
+        writes = self._hooks.writes
+        variables = writes.moments.get(PASS, {})
         if start is not None:
             if start.is_own:
                 start = start._replace(generators=self._restore_own_draw(is_moved or dealer.cuts))
-            drawn = shuffler.repeat(start)
+            with writes.as_at(variables):
+                drawn = shuffler.repeat(start)
         else:
             for part in shuffler.parts:
                 if isinstance(part, EpochSampler) and part.follows_job:
@@ -348,7 +394,8 @@ class Indexed:
                 return shuffler.shard_of(drawn, number, dealer.num_shards)
             if number == division.replica and not is_moved:
                 return drawn
-            return shuffler.repeat(start, (number, dealer.num_shards))
+            with writes.as_at(variables):
+                return shuffler.repeat(start, (number, dealer.num_shards))
 
         num_batches = len(shard(0 if is_moved else division.replica % dealer.num_shards))
         return _Pass(
@@ -372,7 +419,7 @@ class Indexed:
         if needs_others:
             raise self._shuffler.refusal(_OWN_DRAWS)
         data = self._hooks.own_state
-        self._own_draw = _decode(data, _Random).draw if data else None
+        self._own_draw = _decode(data, _Own).random.draw if data else None
         if self._own_draw is None:
             raise ConfigError(
                 f"the order that {self._shuffler.name} has drawn on this rank is gone with its "
@@ -425,22 +472,27 @@ class Indexed:
         """
         trains = self._hooks.protected
         data = self._hooks.own_state if trains else b""
-        saved = _decode(data, _Random) if data else self._random
+        saved = _decode(data, _Own).random if data else self._random
         ahead = saved.ahead if position.num_before else ()
         if self._workers is None:
             return _Random(None, ahead)
         if saved.workers is not None and (position.num_before or self._is_persistent):
             base_seed, states = saved.workers
-        elif self.base_seed is not None:
-            base_seed, states = self.base_seed, None
+            return _Random(WorkerRandom(base_seed, states or {} if trains else None), ahead)
+        if not position.num_before and not (self._is_persistent and self.base_seed is None):
+            self._hooks.writes.moments[FORK] = self._hooks.writes.copied()
+        if self.base_seed is not None:
+            base_seed = self.base_seed
         else:  # the seed was drawn before a fault, and the small state of this rank is gone
-            base_seed, states = mix(self.division.seed, self.division.replica, *position), None
-        return _Random(WorkerRandom(base_seed, states or {} if trains else None), ahead)
+            base_seed = mix(self.division.seed, self.division.replica, *position)
+            self._workers.names_draws = not trains
+        return _Random(WorkerRandom(base_seed, {} if trains else None), ahead)
 
     def _keep(self, random: _Random) -> None:
         self._random = random = random._replace(draw=self._own_draw)
-        if self._hooks.protected and any(random):
-            self._hooks.own_state = msgspec.msgpack.encode(random)
+        if self._hooks.protected:
+            own = _Own(random, self._newest, self._columns)
+            self._hooks.own_state = msgspec.msgpack.encode(own)
 
     def take_back(self) -> None:
         """Return to the random state before the newest global batch."""
@@ -450,6 +502,8 @@ class Indexed:
         if self._pass is None or not position.num_before:
             self.end_pass()  # new data workers see what the script has changed in the data set
             self._pass, self._random = self._draw(position), self._random_at(position)
+            if self._must_verify:
+                self._verify(position.epoch)
         if position.num_before >= self._pass.num_steps:
             return None
         self._random_before = self._random
@@ -516,19 +570,17 @@ class Indexed:
     def _end_reading_ahead(self) -> None:
         ahead, self._ahead = self._ahead, None
         if ahead is not None:
-            ahead.close()
+            with self._hooks.writes.reading(is_batch=False):
+                ahead.close()
 
     def _load(
         self, current: _Pass, request: LoadRequest, workers: WorkerRandom | None
     ) -> tuple[Any, WorkerRandom | None]:
         """Return a microbatch, and the random state of the data workers after it."""
+        is_noted = current.trains and (workers is not None or not self._is_busy())
+        newest = self._before(current.epoch, request, workers) if is_noted else None
         try:
-            if self._workers is not None and workers is not None:
-                data, workers = self._workers.get(request, current.requests, workers)
-            else:
-                if self.division.exact and request.seed is not None:  # as in a data worker
-                    set_seed(request.seed)
-                data = self._loading.load(request)
+            data, workers = self._get(request, current.requests, workers)
         except Exception as error:  # a prefetcher may be some steps ahead
             first = next(iter(self._requests.values()), request).number
             num_ahead = max(request.number - first, 0) // current.dealer.num_microbatches(
@@ -536,9 +588,20 @@ class Indexed:
             )
             self._hooks.blame(error, self._describe([request]), num_ahead)
             raise
+        if newest is not None:
+            self._note(newest, data)
         if current.dealer.cuts and self.division.batch_size == 1:
             self._loading.check_joins(request.indices)
         return data, workers
+
+    def _get(
+        self, request: LoadRequest, requests: Requests, workers: WorkerRandom | None
+    ) -> tuple[Any, WorkerRandom | None]:
+        if self._workers is not None and workers is not None:
+            return self._workers.get(request, requests, workers)
+        if self.division.exact and request.seed is not None:  # as in a data worker
+            set_seed(request.seed)
+        return self._loading.load(request), workers
 
     def describe(self, position: Position) -> str:
         return self._describe(list(self._requests.values()))
@@ -567,6 +630,127 @@ class Indexed:
     def largest_batch(self, num_replicas: int) -> int:
         return self._dealer(num_replicas).largest_microbatch()
 
+    # ------------------------------------------------------------ changes of the data
+
+    def watch_writes(self) -> None:
+        """Tell `Hooks.writes` how this source reads, because the loader is being protected."""
+        writes = self._hooks.writes
+        writes.is_elsewhere = lambda part, name: self._shuffler.keeps(part, name)
+        writes.draws_here, writes.is_busy = self._workers is None, self._is_busy
+        samplers = self._shuffler.parts if self._shuffler.is_whole else []
+        self._columns = checksum_of_samples(self._loading.dataset, samplers, is_whole=True)
+
+    def _is_busy(self) -> bool:
+        return self._workers is None and self._ahead is not None and self._ahead.has_thread
+
+    def reads_early(self, part: Any) -> bool:
+        """Return whether this is a sampler that torch would read during the pass."""
+        kind = type(part)
+        is_lazy = inspect.isgeneratorfunction(getattr(kind, "__iter__", None))
+        is_of_script = kind is BatchSampler or not kind.__module__.startswith("torch.")
+        return is_lazy and is_of_script and any(part is own for own in self._shuffler.parts)
+
+    def _place_at(self, epoch: int) -> tuple[int, int, int]:
+        return epoch, self.division.replica, self._workers.num_workers if self._workers else 0
+
+    def _before(
+        self, epoch: int, request: LoadRequest, workers: WorkerRandom | None
+    ) -> _Newest | None:
+        """Return the inputs of a load, or None if its indices are objects of the script."""
+        try:
+            place, data = self._place_at(epoch), dump(request[:3], "the indices")
+        except ConfigError:
+            return None
+        if workers is None:
+            return _Newest(place, data, None, self._generators.read(), self._hooks.writes.copied())
+        states = {k: v for k, v in (workers.states or {}).items() if k == request.number % place[2]}
+        return _Newest(place, data, workers._replace(states=states), Generators(), {})
+
+    def _note(self, newest: _Newest, data: Any) -> None:
+        if self._unsummed is None:
+            if newest.workers is None:
+                drawn = newest.generators.without(self._generators.read())
+                newest = newest._replace(generators=Generators() if self.division.exact else drawn)
+            with suppress(Exception):  # a batch can be anything
+                self._unsummed = newest, BatchChecksum(data)
+        if self._unsummed is not None and self._unsummed[1].is_ready:
+            (newest, checksum), self._unsummed = self._unsummed, None
+            with suppress(Exception):
+                self._newest = newest._replace(checksum=checksum.value())
+
+    def resume(self, position: Position) -> None:
+        """Compare the data with that before the fault. Collective.
+
+        Within an epoch, the newest batch needs the code before the batches. So it is loaded later.
+        """
+        self._must_verify = self._is_restored and any(position)
+        if self._must_verify and not position.num_before:
+            with self._hooks.writes.reading():
+                if self._prepared is not None:
+                    self._prepared.set_epoch(position.epoch - 1)
+                self._verify(position.epoch - 1)
+            self.end_pass(is_final=True)
+            self._hooks.writes.expect_first_batch()
+
+    def _verify(self, epoch: int) -> None:
+        """Say if the columns or the newest batch of this epoch have changed. Collective."""
+        hooks, self._must_verify = self._hooks, False
+        saved = _decode(hooks.own_state, _Own) if hooks.own_state else _Own(_Random(), None, None)
+        if saved.columns not in (None, self._columns) and self._identity[SAMPLES] is not None:
+            say(
+                f"some entries in the data of {hooks.writes.name} differ from those before the "
+                "interruption. Unless this is intended, let the set-up make the same data each time"
+            )
+        newest = saved.newest
+        is_known = newest is not None and newest.place == self._place_at(epoch)
+        loads = self._plan_loads(newest) if is_known and not hooks.writes.missing else []
+        # A `collate_fn` that runs in the rank may have a collective.
+        is_together = not hooks.has_peers or is_equal_on_all_ranks(len(loads))
+        for is_compared in loads if is_together or self._workers else ():
+            if self._load_again(newest, is_compared=is_compared) != newest.checksum and is_compared:
+                say(
+                    f"{hooks.writes.name} gives other values for its newest batch than before the "
+                    "interruption. Its data has changed, or depends on something that the job does "
+                    "not restore, such as a counter, the order of a directory, or a generator "
+                    "that is no attribute or has no seed"
+                )
+
+    def _plan_loads(self, newest: _Newest) -> list[bool]:
+        """Return for each load of the newest batch whether it must give the same values.
+
+        A first load lets the data set create or seed its generators. No load in the rank gets older
+        variables, because the data set might keep what it computes from them.
+        """
+        writes = self._hooks.writes
+        if self._workers is not None:
+            return [] if writes.shared() else [True]
+        now = writes.copied()
+        generators = writes.generators_in(now)
+        is_same = {key for key, _ in now.items() ^ newest.variables.items()} <= generators
+        is_same &= not writes.shows_protected and writes.of_data.isdisjoint(
+            now.keys() - newest.variables.keys()
+        )
+        return [False] * bool(generators) + [True] * is_same
+
+    def _load_again(self, newest: _Newest, *, is_compared: bool) -> int | None:
+        """Return the checksum of the batch, or None after an error. All generators stay."""
+        hooks, request = self._hooks, LoadRequest(*load(newest.request))
+        before, is_here = self._generators.read(), newest.workers is None
+        self._generators.write(newest.generators)
+        hooks.show_step(hooks.step - 1 if is_here else None)
+        try:
+            with hooks.writes.as_at(
+                newest.variables if is_compared and is_here else hooks.writes.copied()
+            ):
+                data, _ = self._get(request, lambda first: iter([request]), newest.workers)
+            return BatchChecksum(data).value()
+        except Exception:
+            hooks.check_interrupted()
+            return None
+        finally:
+            hooks.show_step(None)
+            self._generators.write(before)
+
     # ------------------------------------------------------------ state
 
     def end_epoch(self) -> None:
@@ -585,12 +769,14 @@ class Indexed:
 
     def state_dict(self) -> dict[str, Any]:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
+        if self._pass is not None:  # a step may have set the epoch of the next pass
+            self._attributes |= self._shuffler.read_epochs()
         return {"sampler": msgspec.msgpack.encode((self._attributes, self._start, self._was_moved))}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         kind = tuple[dict[str, bytes], DrawStart | None, bool]
         self._attributes, self._start, self._was_moved = _decode(state["sampler"], kind)
-        self._pass = None
+        self._pass, self._is_restored = None, True
         self._shuffler.write(self._attributes)
         if state[SAMPLES] is None:  # a single rank that is left has no data in common with others
             self._identity[SAMPLES] = None

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from resilient.data.variables import Writes
 from resilient.gradients.batches import GlobalBatch, Microbatch
 
 
@@ -127,10 +128,12 @@ class Hooks(Protocol):
             for an evaluation, and there are no gradients.
         own_state: what a protected loader needs to continue on this rank, such as the random state
             of its data workers. It is a part of the small state, and b"" if there is none.
+        writes: what the script has changed in the pipeline of a protected loader.
     """
 
     trains: bool
     own_state: bytes
+    writes: Writes
 
     @property
     def protected(self) -> bool:

@@ -226,6 +226,14 @@ class Journal:
         numbers = reversed(range(len(self.passes)))
         return next((number for number in numbers if self.passes[number].num_used), None)
 
+    def is_busy(self) -> bool:
+        """Return whether a thread of the loader may change its variables now."""
+        return (
+            self.iterator is not None
+            and (self._scalars is None or self.variables.is_busy)
+            and not self._hooks.is_after_batches
+        )
+
     @property
     def has_state(self) -> bool:
         return self._bookmark is not None and not self.why_no_state
@@ -236,7 +244,7 @@ class Journal:
         """Create an iterator. It becomes the newest pass with `adopt`."""
         log = PassLog(self._hooks.epoch, self._hooks.step, self.variables.read())
         before, threads = self._random.read(), frozenset(threading.enumerate())
-        with keeping_child_handler():
+        with keeping_child_handler(), self._hooks.writes.reading(is_batch=False):
             iterator = self._begin(log.epoch)
         return Opened(iterator, log, before, self._random.read(), threads)
 
@@ -290,7 +298,11 @@ class Journal:
 
     def _next(self) -> Any:
         try:
-            with keeping_child_handler(), watching(self.iterator, self._hooks.check_interrupted):
+            with (
+                self._hooks.writes.reading(),
+                keeping_child_handler(),
+                watching(self.iterator, self._hooks.check_interrupted),
+            ):
                 return next(self.iterator, END)
         except DataWorkerDied as died:
             self._hooks.blame(died, f"a batch near number {self.num_read}", None)
@@ -326,7 +338,7 @@ class Journal:
         self._opened = None
         self._watch_scalars(opened.old_threads)
         variables = self.variables.read()
-        with self._set_apart(), suppress(Exception):
+        with self._set_apart(), self._hooks.writes.reading(is_batch=False), suppress(Exception):
             opened.log.length = len(self._loader)
         if self._scalars is not None:
             self.variables.write(variables)
@@ -342,7 +354,7 @@ class Journal:
             return None
         self._next_state = index + self._state_every
         try:
-            with self._set_apart():
+            with self._set_apart(), self._hooks.writes.reading(is_batch=False):
                 state = libraries.read_state(self._loader, self.iterator)
             data = zlib.compress(dump(state, "its state"), 1)
         except Exception as error:  # the script does not need this state
@@ -626,7 +638,7 @@ class Journal:
             self.variables.write(log.variables)
         self._hooks.show_step(log.step)
         self._apply(changes[_OPENING])
-        with keeping_child_handler():
+        with keeping_child_handler(), self._hooks.writes.reading(is_batch=False):
             if bookmark is None:
                 self.iterator = self._begin(log.epoch)
                 return changes

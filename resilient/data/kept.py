@@ -382,6 +382,12 @@ class KeptLoader(StandIn, Replicated):
 
     # ------------------------------------------------------------ after a fault
 
+    def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
+        writes = self._hooks.writes
+        writes.has_journal = True
+        writes.is_busy = lambda: self._journal is not None and self._journal.is_busy()
+        writes.begin(name, self.iterable, protected)
+
     def begin_training(self, name: str, *, is_over: bool = False) -> None:
         """Bring the loader to the beginning of the current epoch, after the restore. Collective.
 
@@ -450,6 +456,7 @@ class KeptLoader(StandIn, Replicated):
         if (way := self._way) is not None:
             with self._attempt(way):
                 self._journal.repeat_pass(way, with_end=with_end)
+            self._hooks.writes.follows_journal = not self._journal.is_busy()
             self._way = None
 
     @contextmanager
@@ -522,6 +529,7 @@ class KeptLoader(StandIn, Replicated):
             self.update_size = 1
         if self._journal is not None:
             self._journal.end_epoch()
+        self._hooks.writes.end_epoch()
         self._num_done = self._num_given = 0
         self.is_at_end = self._was_dropped = self._is_looping = False
         self._ahead = self._way = None

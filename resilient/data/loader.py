@@ -24,7 +24,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.data.indexed import SAMPLES, SHARING, Indexed
+from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
@@ -32,7 +32,7 @@ from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
 from resilient.data.stream import Stream
 from resilient.errors import ConfigError
-from resilient.gradients.batches import GlobalBatch
+from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.stderr import say
@@ -228,6 +228,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._first_substitute: int | None = None
         self._substitute: int | None = None
         self._is_step_due, self._must_ask = True, division.needs_step_due
+        self._has_read = False
         self.wrapper: Wrapper | None = None
         self.prefetcher = prefetcher
 
@@ -313,13 +314,15 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.end_epoch()
         if not hooks.begin_pass():
             substitute = self._first_substitute if self._num_taken else self._next_substitute()
-            yield self._place(self.source.peek(hooks.epoch, substitute))
+            with hooks.writes.reading():
+                data = self.source.peek(hooks.epoch, substitute)
+            yield self._place(data)
             raise ConfigError(READ_TWICE)
         try:
             for position, batch in self._global_batches():
                 weighted = self._weighted(batch, self._normalization)
                 for index, microbatch in enumerate(batch.microbatches):
-                    data = self.source.load(position, microbatch)
+                    data = self._load(position, microbatch)
                     hooks.begin_microbatch(weighted, index)
                     self._batch_weight = batch.sizes[index]
                     self._is_step_due = index == len(batch.microbatches) - 1
@@ -350,7 +353,38 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._substitute = self._next_substitute()
         if not position.num_before:
             self._first_substitute = self._substitute
-        return self.source.batch(position, self._substitute)
+        writes, is_indexed = self._hooks.writes, isinstance(self.source, Indexed)
+        is_resumed, self._has_read = not self._has_read, self._hooks.protected
+        with writes.reading(is_batch=not is_indexed):
+            if not position.num_before or writes.missing:
+                earlier = {} if writes.missing else writes.moments
+                writes.moments = earlier | {PASS: writes.copied()}
+            elif is_resumed and not is_indexed:  # each shard copies the data set
+                with writes.as_at(writes.moments.get(PASS, {})):
+                    return self.source.batch(position, self._substitute)
+            else:
+                self._name_late_writes()
+            return self.source.batch(position, self._substitute)
+
+    def _load(self, position: Position, microbatch: Microbatch) -> Any:
+        with self._hooks.writes.reading():
+            return self.source.load(position, microbatch)
+
+    def _name_late_writes(self) -> None:
+        """Say once if a step has changed what torch would still read in this pass."""
+        writes, source = self._hooks.writes, self.source
+        parts = {key: writes.watch.place_of(key)[0] for key in writes.changed_since(PASS)}
+        if isinstance(source, Indexed):
+            late = [key for key, part in parts.items() if source.reads_early(part)]
+        else:
+            late = [
+                key for key, part in parts.items() if part is self.dataset and not self.num_workers
+            ]
+        if late and not source.division.replica:
+            self._say_once(
+                f"a step has changed {writes.listed(late)}, but a built loader sees this only in "
+                "the next epoch. For an effect at once, let job.loader() keep your own DataLoader"
+            )
 
     def _next_substitute(self) -> int | None:
         """Return the number of the global batch that replaces the next one, if that is skipped."""
@@ -363,7 +397,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     def _place(self, data: Any) -> Any:
         """Pin the batch and pass it through the prefetcher, if the script has asked for that."""
         data = self._pin(data)
-        return data if self.prefetcher is None else self.prefetcher.apply(data)
+        if self.prefetcher is None:
+            return data
+        with self._hooks.writes.reading(is_batch=False):
+            return self.prefetcher.apply(data)
 
     def _weighted(self, batch: GlobalBatch, normalization: Normalization | None) -> GlobalBatch:
         """Return a step with the weights for this kind of loss. None: it is probably a mean."""
@@ -436,6 +473,22 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if isinstance(self.source, Indexed):
             self.source.end_pass(is_final=is_final)
 
+    def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
+        """Begin `Hooks.writes`, because the loader is being protected."""
+        names = "dataset", "collate_fn", "sampler", "batch_sampler"
+        pipeline = {key: getattr(self, key) for key in names}
+        pipeline["prefetcher"] = self.prefetcher and self.prefetcher.iterable
+        self._hooks.writes.is_stream = not isinstance(self.source, Indexed)
+        if isinstance(self.source, Indexed):
+            self.source.watch_writes()
+        self._hooks.writes.begin(name, pipeline, protected)
+
+    def resume(self) -> None:
+        """Compare the data with that before the fault, after the restore. Collective."""
+        if isinstance(self.source, Indexed):
+            self.source.use_worker_init_fn(self.worker_init_fn)
+            self.source.resume(Position(self._hooks.epoch, self._num_taken))
+
     def release(self) -> None:
         """Stop all data workers, because the call of the train function is over."""
         self.close()
@@ -468,6 +521,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         """Skip the remaining batches, because the next epoch begins."""
         self._num_taken, self.is_at_end = 0, False
         self.source.end_epoch()
+        self._hooks.writes.end_epoch()
 
     def steps_until(self, num_epochs: int) -> int | None:
         """Return the number of steps until `num_epochs` epochs are complete, if it is known."""
@@ -688,7 +742,7 @@ class FrameworkLoader(JobLoader):
             self._batch, self._num_begun = batch, 0
             last_start = -1
             for index, microbatch in enumerate(batch.microbatches):
-                data = self.source.load(position, microbatch)
+                data = self._load(position, microbatch)
                 is_again = not microbatch.num_samples or microbatch.start == last_start
                 last_start = microbatch.start
                 self._is_step_due = index == len(batch.microbatches) - 1

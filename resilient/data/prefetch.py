@@ -231,7 +231,7 @@ class ReadAhead(Generic[Tag]):
         self._resumed = self._random.read() if self._earlier else None
         self._drawing: tuple[_Fetched[Tag], Generators] | None = None
         self._thread, self._lock = threading.current_thread(), threading.RLock()
-        self._num_left, self._has_thread = length, False
+        self._num_left, self.has_thread = length, False
         self._error: BaseException | None = None  # of a load in another thread
 
     @property
@@ -273,7 +273,7 @@ class ReadAhead(Generic[Tag]):
         with self._lock:
             self._error = None
         with closing(self._results), suppress(Exception):  # the pass is over in any case
-            if self._has_thread or not self._num_left:
+            if self.has_thread or not self._num_left:
                 deque(islice(self._results, len(self._fetched) + 1), 0)
 
     def _feed(self) -> Iterator[Any]:
@@ -287,7 +287,7 @@ class ReadAhead(Generic[Tag]):
     def _fetch(self) -> Any:
         # The draws of another thread have no fixed place among those of the training.
         is_in_turn = threading.current_thread() is self._thread
-        self._has_thread |= not is_in_turn
+        self.has_thread |= not is_in_turn
         if is_in_turn:
             self._end_draws()
             if self._earlier:

@@ -2,6 +2,7 @@
 
 A data worker draws the same random numbers as under torchrun. It returns the states of its
 generators with each microbatch, and the rank keeps those of the last microbatch that it has used.
+This includes the generators in its copy of the data set.
 So new data workers can continue from there after a fault. If the numbers must not depend on the
 rank, each request has a seed instead.
 
@@ -21,27 +22,35 @@ import functools
 import itertools
 import logging
 import multiprocessing
+import operator
 import os
 import pickle
 import signal
 import threading
+import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator
 from multiprocessing.pool import ExceptionWithTraceback  # type: ignore[attr-defined]
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DataLoader, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from resilient.data.contents import checksum_of
+from resilient.data.variables import Values, VariableWatch, Writes
 from resilient.errors import ConfigError
+from resilient.patches import around, patch
+from resilient.state.objects.plain import Fields
 from resilient.state.small.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     CarefulLoader,
     Check,
     DataWorkerDied,
+    around_new_iterators,
     kill_data_workers,
+    kill_persistent_workers,
     seed_as_data_worker,
     watching,
 )
@@ -55,6 +64,17 @@ _PR_SET_PDEATHSIG = 1
 _NUM_REPEATED = 8
 """Number of samples that `_check_repeats` compares. With fewer samples, random values could be
 equal by chance."""
+
+
+FORK = "data workers"
+"""The key of `Writes.moments` at which torch would have started the data workers."""
+
+
+class Drawn(NamedTuple):
+    """The generators from which a data worker has drawn: the global ones, and those of its data."""
+
+    of_process: Generators = Generators()
+    of_data: Values = {}  # noqa: RUF012  it is never changed
 
 
 class LoadRequest(NamedTuple):
@@ -73,7 +93,7 @@ class LoadRequest(NamedTuple):
     seed: int | None
     indices: Any
     is_checked: bool = False
-    generators: Generators | None = None
+    generators: Drawn | None = None
 
 
 class WorkerRandom(NamedTuple):
@@ -86,11 +106,11 @@ class WorkerRandom(NamedTuple):
     """
 
     base_seed: int
-    states: dict[int, Generators] | None
+    states: dict[int, Drawn] | None
 
-    def after(self, worker: int, generators: Generators) -> WorkerRandom:
+    def after(self, worker: int, generators: Drawn) -> WorkerRandom:
         """Return the state after a microbatch that has left a data worker with these generators."""
-        if self.states is None or not any(generators):
+        if self.states is None or generators == Drawn():
             return self
         return self._replace(states=self.states | {worker: generators})
 
@@ -115,13 +135,20 @@ class Loading:
     def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
         self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
         self._is_join_checked = False
-        self._random: RandomState  # these two are set in a data worker
-        self._first: Generators
+        self._random: RandomState  # these three are set in a data worker
+        self._watch: VariableWatch
+        self._first: Drawn
+        self._has_loaded = False
+
+    @property
+    def pipeline(self) -> dict[str, Any]:
+        """The objects of the script that make a batch."""
+        return {"dataset": self.dataset, "collate_fn": self.collate_fn}
 
     def begin(self) -> None:
         """Note the generators with which this data worker begins."""
-        self._random = RandomState()
-        self._first = self._random.read()
+        self._random, self._watch = RandomState(), VariableWatch(self.pipeline)
+        self._first = Drawn(self._random.read(), self._watch.generators())
 
     def load(self, request: LoadRequest) -> Any:
         """Return the microbatch of a request."""
@@ -171,25 +198,37 @@ class Loading:
         """Load a microbatch. This runs in a data worker.
 
         Returns:
-            The pickled tuple (number of the request, microbatch or exception, generators). The
+            The pickled tuple (number of the request, microbatch or exception, `report`). The
             tuple is pickled here and not in the thread of the queue, because this thread ignores
             errors of pickle. The rank would then wait for ever. Tensors are still sent through
             shared memory. The cause of an exception is its traceback as text.
         """
+        if request.generators is not None:
+            self._return_to(request.generators, request)
         if request.seed is not None:
             set_seed(request.seed)
-        elif request.generators is not None:
-            self._random.write(self._first)
-            self._random.write(request.generators)
+        self._has_loaded |= request.number >= 0
         try:
             data = None if request.number < 0 else self.load(request)
-            return bytes(ForkingPickler.dumps((request.number, data, self._drawn(request))))
+            return bytes(ForkingPickler.dumps((request.number, data, self.report(request.seed))))
         except Exception as error:
-            return pickle.dumps((request.number, sendable(error), self._drawn(request)))
+            return pickle.dumps((request.number, sendable(error), self.report(request.seed)))
 
-    def _drawn(self, request: LoadRequest) -> Generators:
-        """Return the generators on which the next microbatch of this data worker depends."""
-        return self._random.read().without(self._first) if request.seed is None else Generators()
+    def _return_to(self, drawn: Drawn, request: LoadRequest) -> None:
+        if drawn.of_data and not self._has_loaded:  # the first load may create or seed them
+            with contextlib.suppress(Exception):
+                self.load(request)
+        self._watch.fill_generators(self._first.of_data | drawn.of_data)
+        self._random.write(self._first.of_process)
+        self._random.write(drawn.of_process)
+
+    def report(self, seed: int | None = None) -> tuple[Drawn, set[str]]:
+        """Return the generators on which the next microbatch of this data worker depends, and the
+        variables that have changed since the last call. seed: that of the last request."""
+        changed, first = self._watch.take_changed(), self._first
+        of_process = self._random.read().without(first.of_process) if seed is None else Generators()
+        of_data = dict(sorted(self._watch.generators().items() - first.of_data.items()))
+        return Drawn(of_process, of_data), changed
 
 
 # ---------------------------------------------------------------- data workers
@@ -219,7 +258,12 @@ class Loader:
     """
 
     def __init__(
-        self, loading: Loading, num_workers: int, options: dict[str, Any], check: Check
+        self,
+        loading: Loading,
+        num_workers: int,
+        options: dict[str, Any],
+        check: Check,
+        writes: Writes,
     ) -> None:
         """Create the object. The data workers start at the first request.
 
@@ -228,12 +272,13 @@ class Loader:
             check: is called often during a wait, and can end it by raising an exception.
         """
         self.loading, self.num_workers, self.options = loading, num_workers, options
-        self._check = check
+        self._check, self._writes = check, writes
         self._requests: Iterator[LoadRequest] = iter(())
         self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
         self._loader: Any = None  # starts the data workers
         self._stream: Any = None  # the iterator of this loader
         self._has_warned = False
+        self.names_draws = False  # the generators of the data workers were lost in a fault
 
     def get(
         self, request: LoadRequest, requests: Requests, random: WorkerRandom
@@ -278,7 +323,7 @@ class Loader:
 
     def _load_here(
         self, request: LoadRequest, random: WorkerRandom, why: Exception
-    ) -> tuple[Any, Generators]:
+    ) -> tuple[Any, Drawn]:
         """Do the work of a data worker in this process, with the random numbers that it would draw.
 
         This is necessary if /dev/shm is full, because the job must not end then. If the cause was
@@ -292,7 +337,7 @@ class Loader:
         if request.seed is not None or random.states is None:
             set_seed(request.number if request.seed is None else request.seed)
         else:
-            generators.write(random.states.get(worker, Generators()))
+            generators.write(random.states.get(worker, Drawn()).of_process)
         try:
             microbatch = self.loading.load(request)
             drawn = generators.read().without(first)._replace(device=b"")
@@ -301,7 +346,7 @@ class Loader:
         if not self._has_warned:
             self._has_warned = True
             say(f"data workers cannot load the data ({why}): this rank loads it itself")
-        return microbatch, drawn
+        return microbatch, Drawn(drawn)
 
     def close(self) -> None:
         """Kill the data workers."""
@@ -317,7 +362,7 @@ class Loader:
         passed, later = [_NOTHING] * (first % self.num_workers), requests(first)
         # A data worker may have drawn for microbatches that the rank has not used.
         rewound = [
-            its._replace(generators=states.get(its.number % self.num_workers, Generators()))
+            its._replace(generators=states.get(its.number % self.num_workers, Drawn()))
             if (states := random.states) is not None
             else its
             for its in itertools.islice(later, self.num_workers)
@@ -361,7 +406,8 @@ class Loader:
         )
         self._loader.base_seed = base_seed
         try:
-            self._stream = iter(self._loader)
+            with self._writes.as_at(self._writes.moments.get(FORK, {})):
+                self._stream = iter(self._loader)
         except OSError as error:
             raise _CannotStart(error.strerror or str(error)) from None
 
@@ -380,19 +426,16 @@ class Loader:
             self.close()
             raise
 
-    def _next(self, request: LoadRequest) -> tuple[Any, Generators]:
+    def _next(self, request: LoadRequest) -> tuple[Any, Drawn]:
         """Return the answer to the oldest request; see `Loading.__getitem__`."""
         with self._waiting():
-            number, data, generators = ForkingPickler.loads(next(self._stream))
+            number, data, (generators, changed) = ForkingPickler.loads(next(self._stream))
         assert number == request.number
+        self._writes.give_to_data(changed)
+        if self.names_draws and generators != Drawn():
+            self.names_draws = False
+            _say_workers_draw(self.loading.dataset)
         return data, generators
-
-
-def skip_first_draw(loader: DataLoader) -> None:
-    """Keep a loader with persistent data workers from drawing their seed from the global generator,
-    because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
-    if loader.persistent_workers and loader.generator is None:
-        loader.generator = torch.Generator()
 
 
 def _only(request: LoadRequest, first: int) -> Iterator[LoadRequest]:
@@ -423,3 +466,142 @@ def _init_data_worker(
     if of_script is not None:
         of_script(worker_id)
     loading.begin()
+
+
+# ---------------------------------------------------------------- persistent data workers
+
+_LATE = "a loader of the loop"
+
+
+class FirstPasses(Fields):
+    """The loaders with persistent data workers that have drawn their seed. This is a protected
+    object, for any DataLoader of the script.
+
+    Torch draws this seed only in the first pass. So a loader must not draw it after a fault, if the
+    same loader has done so before. The order in which the set-up creates them shows which loaders
+    are the same. A loop may create a loader once or in each epoch, so such a loader gets a line.
+
+    Attributes:
+        protected: the ids of the protected objects. Any other generator begins again anyway.
+
+    Args:
+        is_set_up: returns whether the running code draws the same numbers in each call.
+        is_repeated: returns whether a loader is in a protected one, which repeats its draws.
+    """
+
+    NAME = "job.first_passes"
+
+    def __init__(self, is_set_up: Callable[[], bool], is_repeated: Callable[[Any], bool]) -> None:
+        self.protected: set[int] = set()
+        self._is_set_up, self._is_repeated = is_set_up, is_repeated
+        self._keys = weakref.WeakKeyDictionary[Any, str]()
+        self._begun, self._counts = weakref.WeakSet[Any](), Counter[str]()
+        self._drawn: set[str] = set()
+        self._patches = contextlib.ExitStack()
+        patch(DataLoader, "__init__", around(self._create), until=self._patches)
+        around_new_iterators(self._begin, self._patches)
+
+    def _create(self, usual: Any, loader: DataLoader, /, *args: Any, **kwargs: Any) -> None:
+        usual(loader, *args, **kwargs)
+        if _has_first_pass(loader):
+            self._keys[loader] = self._new_key(loader, "") if self._is_set_up() else _LATE
+
+    def _new_key(self, loader: DataLoader, more: str) -> str:
+        kind = f"{type(loader).__name__}({type(loader.dataset).__name__}{more})"
+        self._counts[kind] += 1
+        return f"{kind} {self._counts[kind]}"
+
+    def is_first(self, loader: DataLoader) -> bool:
+        """Return whether this is the first pass over a loader, also before a fault."""
+        if loader in self._begun:
+            return False
+        self._begun.add(loader)
+        if loader not in self._keys:  # it is older than this call, or has a constructor of its own
+            is_indexed = not isinstance(loader.dataset, IterableDataset)
+            size = operator.length_hint(loader.dataset) if is_indexed else 0
+            self._keys[loader] = self._new_key(loader, f", {size}, {loader.batch_size}")
+        key = self._keys[loader]
+        if key != _LATE:
+            is_first = key not in self._drawn or self._is_set_up()
+            self._drawn.add(key)
+            return is_first
+        if key in self._drawn and loader.generator is None:  # see `skip_first_draw`
+            self._drawn.remove(key)
+            say(
+                "the loop has created a DataLoader with persistent_workers=True, which draws its "
+                "seed now. If the loop keeps this loader, it has done so before the interruption, "
+                "too, and later random numbers differ: create it before job.protect()"
+            )
+        return True
+
+    def _begin(self, usual: Any, iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        """Replaces the constructor of torch's iterators, which draws the seed."""
+        generator = loader.generator
+        is_restored = generator is None or id(generator) in self.protected
+        is_known = _has_first_pass(loader)
+        is_new = is_known and loader not in self._begun and not self._is_repeated(loader)
+        if not is_new or self.is_first(loader):
+            usual(iterator, loader, *args, **kwargs)
+            return
+        given, naming = (loader.collate_fn, loader.worker_init_fn), _NamingDraws(loader)
+        loader.collate_fn, loader.worker_init_fn = naming, naming.begin
+        loader.generator = torch.Generator() if is_restored else generator
+        try:
+            usual(iterator, loader, *args, **kwargs)
+        finally:
+            loader.generator, (loader.collate_fn, loader.worker_init_fn) = generator, given
+
+    def read(self) -> dict[str, Any]:
+        late = {self._keys[loader] for loader in self._begun} & {_LATE}
+        return dict.fromkeys(sorted(self._drawn | late), True)
+
+    def write(self, values: dict[str, Any]) -> None:
+        self._drawn = set(values)
+
+    def close(self, *, is_interrupted: bool) -> None:
+        """End the patches. A loader that outlives an interrupted call begins as a new one does."""
+        self._patches.close()
+        for loader in self._begun if is_interrupted else ():
+            kill_persistent_workers(loader)
+
+
+def _has_first_pass(loader: Any) -> bool:
+    kind = type(loader)
+    return loader.persistent_workers and kind is not CarefulLoader and kind.__hash__ is not None
+
+
+class _NamingDraws:
+    """Says in the first data worker of a loader if it draws, because its generators are new."""
+
+    def __init__(self, loader: DataLoader) -> None:
+        self._collate_fn, self._init_fn = loader.collate_fn, loader.worker_init_fn
+        self._loading: Loading | None = None
+
+    def begin(self, worker_id: int) -> None:
+        if self._init_fn is not None:
+            self._init_fn(worker_id)
+        if not worker_id and (info := get_worker_info()) is not None:
+            self._loading = Loading(info.dataset, self._collate_fn, True)
+            self._loading.begin()
+
+    def __call__(self, samples: Any) -> Any:
+        batch = self._collate_fn(samples)
+        if self._loading is not None and self._loading.report()[0] != Drawn():
+            _say_workers_draw(self._loading.dataset)
+            self._loading = None
+        return batch
+
+
+def _say_workers_draw(dataset: Any) -> None:
+    say(
+        f"the persistent data workers of {type(dataset).__name__} draw other random numbers than "
+        "without the interruption, because their loader is not protected. If the training depends "
+        "on these batches, pass persistent_workers=False"
+    )
+
+
+def skip_first_draw(loader: DataLoader) -> None:
+    """Keep a loader with persistent data workers from drawing their seed from the global generator,
+    because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
+    if loader.persistent_workers and loader.generator is None:
+        loader.generator = torch.Generator()

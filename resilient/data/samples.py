@@ -8,7 +8,8 @@ data set instead: the lists and arrays that have one entry for each sample, such
 
 A wrong alarm would end a job. So the checksum leaves out what may rightly differ between machines:
 the directory that all files have in common, flags, and all but the sign and the exponent of a
-floating-point number.
+floating-point number. It reads only some entries. The *whole* checksum reads all of them, within
+the limits of a `Hasher`, and leaves out only the directory and the flags. It causes only a line.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
+from resilient.data.contents import Hasher
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import attributes_of
 
@@ -38,6 +40,7 @@ NUM_ROWS = 64
 _NUM_ITEMS = 8  # the number of items that are read from a container in an entry
 _MAX_PARTS = 64  # the number of items of a container that are searched for columns
 _MAX_DEPTH = 3
+_MAX_TABLE_BYTES = 4 << 20  # Python converts each entry of a table of `datasets`
 
 
 @dataclass
@@ -54,38 +57,42 @@ class _Known:
     before_set_up: int
 
 
-_known: dict[int, _Known] = {}
+_known: dict[tuple[int, bool], _Known] = {}
+"""By the id of the data set, and by whether the checksums are whole."""
 
 
 def begin_generation() -> None:
     """Let the changes of the training so far count for nothing, but those of the next set-up."""
-    for known in list(_known.values()):
+    for (_, is_whole), known in list(_known.items()):
         if (dataset := known.dataset()) is not None:
-            known.before_set_up = _look_into(dataset)[0]
+            known.before_set_up = _look_into(dataset, Hasher() if is_whole else None)[0]
 
 
-def checksum_of_samples(dataset: Any, samplers: Iterable[Any] = ()) -> int:
+def checksum_of_samples(
+    dataset: Any, samplers: Iterable[Any] = (), *, is_whole: bool = False
+) -> int:
     """Return the checksum of the columns of a data set, and of the indices that samplers hold."""
     indices = [getattr(its, "indices", its) for its in samplers]
-    return _crc([_of_dataset(dataset), [_of_column(its) for its in indices if _is_column(its)]])
+    hasher, columns = Hasher() if is_whole else None, filter(_is_column, indices)
+    return _crc([_of_dataset(dataset, hasher), [_of_column(column, hasher) for column in columns]])
 
 
-def _of_dataset(dataset: Any, outer: tuple[int, ...] = ()) -> int:
+def _of_dataset(dataset: Any, hasher: Hasher | None, outer: tuple[int, ...] = ()) -> int:
     """Return the checksum of a data set. `outer` has the ids of the data sets around it."""
-    own, inner = _look_into(dataset)
-    key, outer = id(dataset), (*outer, id(dataset))
+    own, inner = _look_into(dataset, hasher)
+    key, outer = (id(dataset), hasher is not None), (*outer, id(dataset))
     if key in _known and _known[key].before_set_up == own:
         own = _known[key].first
     else:
         with suppress(TypeError):  # a list has no weak references
             _known[key] = _Known(weakref.ref(dataset, lambda _: _known.pop(key, None)), own, own)
-    return _crc([own, *(_of_dataset(its, outer) for its in inner if id(its) not in outer)])
+    return _crc([own, *(_of_dataset(one, hasher, outer) for one in inner if id(one) not in outer)])
 
 
-def _look_into(dataset: Any) -> tuple[int, list[Any]]:
+def _look_into(dataset: Any, hasher: Hasher | None) -> tuple[int, list[Any]]:
     """Return the checksum of the columns of a data set, and the data sets in it."""
     if _is_column(dataset):
-        return _of_column(dataset), []
+        return _of_column(dataset, hasher), []
     length = -1
     with suppress(Exception):  # an inner data set need not have a length
         length = len(dataset)
@@ -94,7 +101,7 @@ def _look_into(dataset: Any) -> tuple[int, list[Any]]:
         deeper = []
         for part in parts:
             if _is_column(part) and (len(part) == length or _has_more_indices(part, length)):
-                columns.append(_of_column(part))
+                columns.append(_of_column(part, hasher))
             elif isinstance(part, Dataset) or _is_table(part):
                 inner.append(part)
             else:
@@ -133,16 +140,27 @@ def _is_table(value: Any) -> bool:
     return kind.__module__ == "datasets.arrow_dataset" or hasattr(kind, "iloc")
 
 
-def _of_column(column: Any) -> int:
+def _of_column(column: Any, hasher: Hasher | None) -> int:
     """Return the checksum of a column, or 0 if its library does not give its entries."""
     try:
         rows = [list(_stable(row)) for row in _rows(column)]
+        if hasher is not None:
+            return _of_whole(column, rows, hasher) if any(rows) else 0
         # A path has no common directory with another string that has the same place in its entry.
         paths = zip_longest(*(filter(_is_path, row) for row in rows))
         others = zip_longest(*(filterfalse(_is_path, row) for row in rows))
         return _crc(list(map(_without_root, [*paths, *others])))
     except Exception:
         return 0
+
+
+def _of_whole(column: Any, rows: list[list[Any]], hasher: Hasher) -> int:
+    root = os.path.commonprefix([text for row in rows for text in row if _is_path(text)])  # noqa: RUF071
+    if hasattr(column, "cache_files"):
+        if column.data.nbytes > _MAX_TABLE_BYTES:
+            return 0
+        column = column.with_format("arrow")[:].to_pydict()
+    return zlib.crc32(hasher.hash_of(column, root[: root.rfind("/") + 1]))
 
 
 def _is_path(value: Any) -> bool:

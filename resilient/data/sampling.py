@@ -323,6 +323,20 @@ class Shuffler:
                     found[key] = dump(Converter().to_plain(value, key), key)
         return found
 
+    def read_epochs(self) -> dict[str, bytes]:
+        """Return the part of `read` that is cheap enough for each step."""
+        epochs = {
+            f"{n}.epoch": getattr(part, "__dict__", {}).get("epoch")
+            for n, part in enumerate(self.parts)
+        }
+        return {key: dump(epoch, key) for key, epoch in epochs.items() if type(epoch) is int}
+
+    def keeps(self, part: Any, name: str) -> bool:
+        """Return whether `read` has this attribute of this object."""
+        numbers = [number for number, own in enumerate(self.parts) if own is part]
+        is_kept = name in _ALWAYS_KEPT or any(f"{n}.{name}" in self._changed for n in numbers)
+        return bool(numbers) and (is_kept or is_generator(getattr(part, name, None)))
+
     def write(self, values: dict[str, bytes]) -> None:
         """Give the sampler the attributes of a result of `read`, from this or another process."""
         self._changed |= values.keys()

@@ -17,7 +17,9 @@ import torch
 from resilient.data.journal import Way
 from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
+from resilient.data.processes import FirstPasses
 from resilient.data.splitting import is_stream
+from resilient.data.variables import Writes
 from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
@@ -42,7 +44,6 @@ class BatchHooks:
 
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
-        number: its place among the loaders that were created before `job.protect`, or None.
 
     Args:
         at_first_request: is called when the script requests its first protected batch.
@@ -59,6 +60,7 @@ class BatchHooks:
         generation_context: GenerationContext,
         at_first_request: Callable[[], None],
         verify: Callable[[], None],
+        first_passes: FirstPasses,
     ) -> None:
         self.name, self.trains = "", True
         self._steps, self._epochs, self._page = steps, epochs, context.page
@@ -66,8 +68,7 @@ class BatchHooks:
         self._keeps_size = generation_context.resume_point.precautions.keeps_size
         self._rank_state = context.protected.rank_state
         self._at_first_request, self._verify = at_first_request, verify
-        self.number: int | None = None
-        self._was_read = False
+        self.writes, self._first_passes = Writes(), first_passes
         self._place = ""  # the lines of the script that have begun the current pass
         self._first_steps: set[int] = set()  # those in which this pass has given a batch
 
@@ -162,12 +163,7 @@ class BatchHooks:
         return self._epochs.may_train(self._place)
 
     def is_first_pass(self) -> bool:
-        if self.number is None:
-            was_read, self._was_read = self._was_read, True
-        else:
-            was_read = self.number in self._epochs.read_loaders
-            self._epochs.read_loaders = sorted({*self._epochs.read_loaders, self.number})
-        return not was_read
+        return isinstance(self.loader, JobLoader) and self._first_passes.is_first(self.loader)
 
     def end_pass(self) -> None:
         if self.protected:
@@ -258,6 +254,7 @@ class BatchHooks:
 
     def begin_step(self, batch: GlobalBatch) -> None:
         if self.protected:
+            self.writes.name_missing()
             together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
             rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
             if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):

@@ -12,6 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import torch
@@ -28,6 +29,7 @@ from resilient.checks.script import ScriptChecks
 from resilient.data import samples
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
+from resilient.data.processes import FirstPasses
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
@@ -57,7 +59,9 @@ from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
 from resilient.state.objects.optimizers import KeptGradients, with_driven
+from resilient.state.objects.plain import State
 from resilient.state.objects.shard import derived_ids, shards_in
+from resilient.state.objects.walk import ATOMS
 from resilient.state.places.checkpoint_reader import newest_objects
 from resilient.state.small.rng import Generators, seed_rank
 from resilient.stderr import say
@@ -113,6 +117,9 @@ class TrainCall:
             group=lambda: self.steps.gradients.group,
         )
         samples.begin_generation()
+        self._first_passes = FirstPasses(
+            lambda: not self.steps.is_protected or self.epochs.are_ahead, self._is_in_protected
+        )
         self.place = CallPlace(device, generation_context.rank, point.step)
 
     @property
@@ -242,6 +249,7 @@ class TrainCall:
             generation_context,
             self._at_request,
             self.monitors.verify,
+            self._first_passes,
         )
         hooks.trains = not any(other.protected for other in self._batch_hooks)
         of_job = LoaderContext(
@@ -258,7 +266,6 @@ class TrainCall:
             world_size=generation_context.world_size,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
-        hooks.number = None if self.steps.is_protected else len(self._batch_hooks)
         if isinstance(loader, JobLoader):
             for adapter in adapters.active():
                 adapter.add_loader(loader, hooks)
@@ -266,6 +273,28 @@ class TrainCall:
             adapters.accept_kept_loaders()
         self._batch_hooks.append(hooks)
         return loader
+
+    def _is_in_protected(self, loader: DataLoader) -> bool:
+        """Return whether a protected loader reads this one."""
+        watched = [hooks.writes for hooks in self._batch_hooks if hooks.protected]
+        parts = (part for writes in watched for part in writes.watch.parts.values())
+        return any(writes.is_reading for writes in watched) or any(part is loader for part in parts)
+
+    def _watch_data(self, objects: dict[str, Any]) -> dict[str, Any]:
+        """Return the objects that keep what the training changes in its loaders."""
+        holders = (vars(value) if isinstance(value, State) else value for value in objects.values())
+        inner = (value for holder in holders if type(holder) is dict for value in holder.values())
+        by_id = {
+            id(one): one for one in (*objects.values(), *inner) if type(one) not in (*ATOMS, tuple)
+        }
+        by_id[id(torch.default_generator)] = torch.default_generator
+        self._first_passes.protected = set(by_id)
+        found: dict[str, Any] = {FirstPasses.NAME: self._first_passes}
+        for hooks in self._batch_hooks:
+            if hooks.protected:
+                hooks.loader.watch_writes(hooks.name, by_id)
+                found[f"{hooks.name}{SEPARATOR}writes"] = hooks.writes
+        return found
 
     def _at_request(self) -> None:
         """Handle the first request for a protected batch.
@@ -376,6 +405,12 @@ class TrainCall:
         for hooks in self._batch_hooks:
             if hooks.protected and isinstance(hooks.loader, KeptLoader):
                 hooks.loader.begin_training(hooks.name, is_over=self.epochs.has_returned)
+            elif (
+                hooks.protected
+                and isinstance(hooks.loader, JobLoader)
+                and not self.epochs.has_returned
+            ):
+                hooks.loader.resume()
         if self.epochs.loaders:
             self.context.protected.replay.watch_writes()
             return
@@ -444,7 +479,7 @@ class TrainCall:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:
             objects[epochs.NAME] = self.epochs
-        return objects
+        return objects | self._watch_data(objects)
 
     def _check_loaders_resize(self) -> None:
         """Let the job keep its size if a protected loader can serve no other one."""
@@ -685,7 +720,11 @@ class TrainCall:
         if self._checks is not None:
             self._checks.close()
         for hooks in self._batch_hooks:
+            if is_interrupted and not self.is_rehearsal:
+                with suppress(RuntimeError):  # the fault may be one of the device
+                    hooks.writes.name_unrecorded(says_limits=not self.generation_context.rank)
             hooks.loader.release()
+        self._first_passes.close(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()
         self._batch_hooks, self.epochs.loaders = [], []
         self._mesh = self._data_mesh = self._checks = None

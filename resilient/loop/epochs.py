@@ -93,7 +93,6 @@ class Epochs(Replicated):
     Attributes:
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
-        read_loaders: the numbers of the loaders with persistent data workers that were read.
         has_returned: the train function has returned on every rank after the committed step.
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
@@ -111,7 +110,6 @@ class Epochs(Replicated):
         self._result = result
         self.num_ended = 0
         self.loaders: list[AnyLoader] = []
-        self.read_loaders: list[int] = []
         self.repeated_step: int | None = None
         self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
@@ -135,6 +133,11 @@ class Epochs(Replicated):
     def are_restored(self) -> bool:
         """Whether the restored step was made in a loop over `job.epochs`."""
         return self._restored_loop > 0
+
+    @property
+    def are_ahead(self) -> bool:
+        """Whether the script has yet to come to its first loop over `job.epochs`."""
+        return bool(self.loaders) and not self._loop
 
     @property
     def repeats_later_code(self) -> bool:
@@ -451,12 +454,11 @@ class Epochs(Replicated):
             "total": self._total,
             "total_steps": self._total_steps,
             "lines": self._lines,
-            "read_loaders": self.read_loaders,
             "has_returned": self.has_returned,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.num_ended, self.read_loaders = state["num_ended"], state["read_loaders"]
+        self.num_ended = state["num_ended"]
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
         self.has_returned = state["has_returned"] and is_same_job

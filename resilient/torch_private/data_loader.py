@@ -22,6 +22,7 @@ import multiprocessing
 import os
 import random
 import signal
+import sys
 import threading
 import time
 import traceback
@@ -37,7 +38,7 @@ from torch.utils.data import DataLoader, _utils
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
-from resilient.patches import patch
+from resilient.patches import around, patch
 
 pin_memory = _utils.pin_memory.pin_memory
 """Return a batch whose tensors are in pinned memory."""
@@ -228,6 +229,12 @@ def kill_data_workers(iterator: Any, loader: Any = None) -> None:
         queue.close()
 
 
+def kill_persistent_workers(loader: Any) -> None:
+    """Kill the data workers that a loader keeps. Its next pass starts new ones."""
+    _take_over(iterator := getattr(loader, "_iterator", None))
+    kill_data_workers(iterator, loader)
+
+
 def _take_over(iterator: Any) -> None:
     """Hide the data workers from torch's handler of SIGCHLD, which raises if one of them dies. Kill
     them at the end of the script, before multiprocessing waits for them."""
@@ -239,6 +246,14 @@ def _take_over(iterator: Any) -> None:
 
 
 # ---------------------------------------------------------------- starting data workers
+
+
+def around_new_iterators(function: Callable[..., None], until: contextlib.ExitStack) -> None:
+    """Replace the constructors that start data workers. The function gets the usual one first."""
+    patch(_MultiProcessingDataLoaderIter, "__init__", around(function), until=until)
+    torchdata = sys.modules.get("torchdata.stateful_dataloader.stateful_dataloader")
+    if kind := getattr(torchdata, "_StatefulMultiProcessingDataLoaderIter", None):
+        patch(kind, "__init__", around(function), until=until)
 
 
 def seed_as_data_worker(base_seed: int, worker_id: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 from resilient.data.kept import KeptLoader
 from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
+from resilient.data.variables import Writes
 from resilient.errors import Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.protocol.anomalies import StepSpans, next_run
@@ -24,7 +25,7 @@ class Hooks:
     skipped: StepSpans = ()
 
     def __init__(self) -> None:
-        self.epoch, self.own_state = 0, b""
+        self.epoch, self.own_state, self.writes = 0, b"", Writes()
         self.batches: list[GlobalBatch] = []
         self.num_skipped = self.num_passes = 0
         self.is_aborted = False

@@ -904,6 +904,24 @@ def workers_see_a_change_of_the_data(job):
     return fit_with_growing_factor(job, num_workers=1)
 
 
+@row("rank=1,step=17,at=after-step", is_stopped=True)
+def steps_write_into_the_data(job):
+    """The killed rank lacks the write of its last step. The seed of the evaluation counts once."""
+    data, model = Scaled(), DDP(net())
+    held_out = DataLoader(Points(4), 4, num_workers=1, persistent_workers=True)
+    optimizer, loader = adam(model), job.loader(data, 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            data.factor *= 1.01
+        list(held_out)
+        dist.broadcast(drawn := torch.rand(()), 0)
+        data.factor += drawn.item()
+    return {"model": model, "factor": data.factor}
+
+
 @row("rank=0,step=17", differs_on_fewer=RANDOM)
 def persistent_workers(job):
     """The loader draws a seed only in the first epoch, which the dropout shows. The workers go on

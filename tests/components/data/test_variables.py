@@ -1,0 +1,297 @@
+"""What the training changes in its data comes back after a fault, or one line names it."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import multiprocessing
+import os
+import random
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler
+
+from resilient.checks.carried import CarriedVariables
+from resilient.data import contents
+from resilient.data.samples import checksum_of_samples
+from resilient.errors import Interrupted
+from resilient.protocol.model import ResumePoint
+from resilient.state.small.rng import set_seed
+from tests.components.loop.test_steps import BEGINNING, Process
+
+FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps
+LOST = "but the data continues without these changes"
+PERSISTENT = {"num_workers": 1, "persistent_workers": True}
+
+
+@pytest.fixture(autouse=True)
+def no_lines_about_the_test(monkeypatch):
+    """Keep the job from taking the variables of `Training` for those of a script."""
+    monkeypatch.setattr(CarriedVariables, "look", lambda *_: [])
+
+
+class Data(Dataset):
+    def __init__(self) -> None:
+        self.factor, self.table, self.transform = 1.0, numpy.arange(1000.0), abs
+
+    def __len__(self) -> int:
+        return 8
+
+    def __getitem__(self, index: int) -> float:
+        return self.transform(self.table[index] * self.factor) + self.noise(index)
+
+    def noise(self, index: int) -> float:
+        return random.random()
+
+
+def nothing(loader: Any, epoch: int) -> None:
+    pass
+
+
+class Training:
+    """Runs a script with plain torch, and in real calls of the train function with faults.
+
+    Args:
+        make: returns a DataLoader.
+        before, within, after: the code around the batches. It gets the loader and the epoch.
+    """
+
+    def __init__(self, make, before=nothing, within=nothing, after=nothing, *, rebuild=True):
+        self._make, self._code, self._rebuild = make, (before, within, after), rebuild
+
+    def _steps(self, loader: Any, epochs: Any, optimizer: Any = None, check: Any = int) -> Any:
+        before, within, after = self._code
+        for epoch in epochs:
+            before(loader, epoch)
+            for batch in loader:
+                check()
+                yield batch.tolist(), torch.rand(()).item()
+                if optimizer is not None:
+                    optimizer.step()
+                within(loader, epoch)
+            after(loader, epoch)
+
+    def plain(self) -> list[Any]:
+        set_seed(0)
+        self.job = None
+        return list(self._steps(self._make(), range(3)))
+
+    def with_faults(self, faults: tuple[int, ...] = FAULTS) -> list[Any]:
+        process, point, found = Process(), BEGINNING, []
+        for fault in *faults, None:
+            with contextlib.suppress(Interrupted), process.enter(point) as self.job:
+                found.extend(self._call(self.job, fault))
+            point = ResumePoint.in_memory(fault or 0, (0,))
+        assert len(found) == 12
+        return found
+
+    def _call(self, job: Any, fault: int | None) -> Any:
+        def check() -> None:
+            if job.step == fault:
+                raise Interrupted
+
+        model = torch.nn.Linear(1, 1)
+        set_seed(0)
+        optimizer = torch.optim.SGD(model.parameters())
+        loader = job.loader(self._make(), rebuild=self._rebuild)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        return self._steps(loader, job.epochs(3), optimizer, check)
+
+    def assert_exact(self, capfd: Any, faults: tuple[int, ...] = FAULTS) -> None:
+        assert self.with_faults(faults) == self.plain()
+        assert not capfd.readouterr().err
+
+
+def grow(loader: Any, epoch: int) -> None:
+    loader.dataset.factor += 1
+    loader.sampler.weights[epoch] *= 3
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1}, PERSISTENT], ids=str)
+def test_small_writes_before_within_and_after_the_batches_count_once(options, capfd):
+    def make() -> DataLoader:
+        return DataLoader(Data(), 2, sampler=WeightedRandomSampler([1] * 8, 8), **options)
+
+    Training(make, grow, grow, grow).assert_exact(capfd)
+
+
+class Lazy(Data):
+    """Has a generator, and its first load creates another one, opens a file and fills caches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.early, self.late, self.is_open = random.Random(1), None, False
+        self.seen, self.decoded = {}, numpy.zeros(1000)
+
+    def noise(self, index: int) -> float:
+        if self.late is None:
+            self.late, self.file = numpy.random.default_rng(2), memoryview(b"12345678")
+        self.is_open = self.seen[index] = self.decoded[index] = True
+        return self.early.random() + self.late.random() + self.file[index]
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 2}, PERSISTENT], ids=str)
+def test_the_generators_of_a_data_set_continue_and_its_caches_cause_no_line(options, capfd):
+    Training(lambda: DataLoader(Lazy(), 2, **options)).assert_exact(capfd, (1, *FAULTS))
+
+
+def test_the_caches_in_a_kept_loader_cause_no_line(capfd):
+    class Filling(Lazy):
+        def noise(self, index: int) -> float:
+            self.file = memoryview(b"12345678")
+            self.seen[index] = self.decoded[index] = True
+            return self.early.random()
+
+    Training(lambda: DataLoader(Filling(), 2), rebuild=False).assert_exact(capfd)
+
+
+def new_transform(loader: Any, epoch: int) -> None:
+    loader.dataset.transform = functools.partial(max, epoch + 2.0)
+    loader.dataset.factor += 1
+
+
+def one_entry(loader: Any, epoch: int) -> None:
+    loader.dataset.table[777] += 1
+
+
+@pytest.mark.parametrize("rebuild", [True, False])
+@pytest.mark.parametrize(
+    ("code", "fault", "name"),
+    [
+        ({"after": new_transform}, 4, "transform"),
+        ({"after": one_entry}, 4, "table"),
+        ({"before": one_entry}, 6, "table"),
+        ({"within": one_entry}, 2, "table"),
+    ],
+)
+def test_a_large_change_is_named(code, fault, name, rebuild, capfd):
+    Training(lambda: DataLoader(Data(), 2), **code, rebuild=rebuild).with_faults((fault,))
+    assert f"loader.dataset.{name}, {LOST}" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("rebuild", [True, False])
+def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild, capfd):
+    training = Training(lambda: DataLoader(Data(), 2), new_transform, rebuild=rebuild)
+    training.assert_exact(capfd, (2, 6, 9))
+
+
+def test_a_number_does_not_come_back_without_the_large_value_that_it_describes(capfd):
+    def switch_once(loader: Any, epoch: int) -> None:
+        if epoch and loader.dataset.factor == 1:
+            new_transform(loader, 1)
+
+    Training(lambda: DataLoader(Data(), 2), switch_once).assert_exact(capfd, (6, 9))
+
+
+def test_a_value_that_is_too_large_for_a_hash_is_named(capfd, monkeypatch):
+    monkeypatch.setattr(contents, "MAX_COST", 1000)
+    Training(lambda: DataLoader(Data(), 2)).with_faults((2,))
+    assert "loader.dataset.table" in capfd.readouterr().err.partition("too large")[0]
+
+
+def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_named(capfd):
+    class Shifted(WeightedRandomSampler):
+        def __iter__(self):
+            yield from (int(self.weights[0] + index) % 8 for index in range(8))
+
+    Training(
+        lambda: DataLoader(Data(), 2, sampler=Shifted([1], 8)),
+        within=lambda loader, _: grow(loader, 0),
+    ).with_faults(())
+    assert capfd.readouterr().err.count("loader.sampler.weights, but a built loader sees") == 1
+
+
+@pytest.mark.parametrize("fault", [2, 4])
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_other_data_that_a_load_finds_by_itself_is_named(fault, num_workers, tmp_path, capfd):
+    class Listing(Data):
+        def __init__(self) -> None:
+            super().__init__()
+            (tmp_path / str(self.noise(0))).touch()
+
+        def noise(self, index: int) -> float:
+            return len(os.listdir(tmp_path))
+
+    Training(lambda: DataLoader(Listing(), 2, num_workers=num_workers)).with_faults((fault,))
+    assert capfd.readouterr().err.count("loader gives other values for its newest batch") == 1
+
+
+@pytest.mark.parametrize("kind", [list, numpy.array, torch.tensor])
+def test_one_other_entry_of_a_column_is_named(kind, capfd):
+    values = iter([1, 1, 2])
+
+    def make() -> DataLoader:
+        return DataLoader(kind([*range(777), next(values), *range(222)]), 2, sampler=range(8))
+
+    Training(make).with_faults((2, 6))
+    assert capfd.readouterr().err.count("some entries in the data of loader differ") == 1
+
+
+@pytest.mark.parametrize("kind", [str, Path])
+def test_files_may_move_without_a_line(kind):
+    def checksum(root: str, name: str) -> int:
+        files = [(kind(f"{root}/{name if n == 777 else n}.png"), 0) for n in range(1000)]
+        return checksum_of_samples(files, is_whole=True)
+
+    assert checksum("/data/1", "a") == checksum("/scratch/22", "a") != checksum("/data/1", "b")
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda n: lambda: n,
+        lambda n: SimpleNamespace(sizes={(1, 2): n}),
+        lambda n: [torch.tensor([n * (index == 77)], dtype=torch.bfloat16) for index in range(99)],
+        lambda n: numpy.array(["text", n], dtype=object),
+        lambda n: torch.nn.Sequential(torch.nn.Dropout(n / 2)),
+        lambda n: multiprocessing.Value("i", n),
+    ],
+)
+def test_a_hash_shows_the_content_and_not_the_identity(make):
+    first, again, other = map(contents.Hasher().hash_of, [make(1), make(1), make(2)])
+    assert first == again != other
+
+
+def evaluating(form: str, data: Any) -> Training:
+    """Return a training that evaluates on one loader in epoch 1, and otherwise on another one."""
+    held_out: list[Any] = []
+
+    def create() -> None:
+        held_out[:] = (DataLoader(data, 4, **PERSISTENT) for _ in range(2))
+        if training.job is not None and form in ("kept", "built"):
+            held_out[:] = (training.job.loader(one, rebuild=form == "built") for one in held_out)
+
+    def make() -> DataLoader:
+        held_out.clear() if form == "late" else create()
+        return DataLoader(range(8), 2)
+
+    def evaluate(loader: Any, epoch: int) -> None:
+        if not held_out:
+            create()
+        with torch.no_grad():
+            list(held_out[epoch == 1])
+
+    return (training := Training(make, before=evaluate))
+
+
+@pytest.mark.parametrize("form", ["plain", "kept", "built"])
+def test_persistent_workers_of_an_evaluation_draw_their_seed_once(form, capfd):
+    evaluating(form, range(4)).assert_exact(capfd, (2, 4, 8))
+
+
+@pytest.mark.parametrize(
+    ("form", "line"),
+    [
+        ("plain", "workers of Data draw other random numbers"),
+        ("built", "workers of Data draw other random numbers"),
+        ("late", "the loop has created a DataLoader with persistent_workers=True"),
+    ],
+)
+def test_persistent_workers_that_cannot_continue_are_named(form, line, capfd):
+    evaluating(form, Data()).with_faults((8,))
+    assert capfd.readouterr().err.count(line) == 1
