@@ -79,7 +79,7 @@ COUNT ?= 10000
 test-generated: $(VENV)/.dev ## compare COUNT generated scripts with plain torch, and count the outcomes
 	$(BIN)/python -m tests.generated --count $(COUNT) --by holder
 
-test-frameworks: $(VENV)-frameworks/.frameworks $(VENV)-frameworks/.optimizers ## test Hugging Face Trainer, Accelerate, Lightning and other optimizers
+test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders) ## test Hugging Face Trainer, Accelerate, Lightning, and other optimizers and loaders
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
 
 # They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
@@ -141,7 +141,7 @@ test-next-nccl: .venv-next-nccl/.gpu ## test the aborts of NCCL with the nightly
 	$(<D)/bin/python -c 'import torch; assert torch.cuda.device_count() > 1, "the tests would be skipped"'
 	$(PYTEST) --device cuda tests/gpu/test_nccl.py
 
-test-next-frameworks: .venv-next-frameworks/.frameworks .venv-next-frameworks/.optimizers ## test the newest releases of the frameworks
+test-next-frameworks: $(addprefix .venv-next-frameworks/,.frameworks .optimizers .loaders) ## test the newest releases of the frameworks
 	$(UPGRADE) transformers accelerate lightning pytorch-lightning trl datasets peft torchdata
 	$(PYTEST) -n 3 --dist worksteal -m 'not nightly and frameworks' tests/jobs
 
@@ -172,6 +172,8 @@ PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-co
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 PACKAGES.optimizers := pytorch_optimizer timm bitsandbytes torchao
+PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
+  mosaicml-streaming brotli catalogue cramjam python-snappy zstd 'grain; python_version >= "3.11"' etils portpicker zipp
 
 # The emulator and the GPUs need a CUDA build, even if pip also knows an index with CPU builds.
 CUDA_BUILD = $(GPU_TORCH),!=$(GPU_TORCH)+cpu
@@ -211,13 +213,20 @@ $(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu examples/megatron/pyproject.toml
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
 
-# These packages lie in a folder that only their own test adds to its path, because transformers would import them in
-# every test. They come without their requirements, because timm asks for a torchvision that its optimizers do not need.
+# These packages lie in folders that only their own tests add to their path, because transformers would import them in
+# every test. They come without their requirements, such as torchvision and an older transformers, which no test needs.
+define INSTALL_APART
+@rm -rf $(call SITE_OF,$(@D))/other-$(subst .,,$(@F))
+@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt \
+  --no-deps --target $(call SITE_OF,$(@D))/other-$(subst .,,$(@F)) $(PACKAGES$(@F))
+@touch $@
+endef
+
 %/.optimizers: %/.frameworks
-	@rm -rf $(call SITE_OF,$(@D))/other-optimizers
-	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt \
-	  --no-deps --target $(call SITE_OF,$(@D))/other-optimizers $(PACKAGES.optimizers)
-	@touch $@
+	$(INSTALL_APART)
+
+%/.loaders: %/.frameworks
+	$(INSTALL_APART)
 
 unfinished:
 
