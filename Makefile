@@ -173,7 +173,8 @@ PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cud
 PACKAGES.docs       := mkdocs-material
 PACKAGES.optimizers := pytorch_optimizer timm bitsandbytes torchao
 PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
-  mosaicml-streaming brotli catalogue cramjam python-snappy zstd 'grain; python_version >= "3.11"' etils portpicker zipp
+  mosaicml-streaming brotli catalogue cramjam python-snappy zstd \
+  'grain; python_version >= "3.11"' array-record etils portpicker zipp
 
 # The emulator and the GPUs need a CUDA build, even if pip also knows an index with CPU builds.
 CUDA_BUILD = $(GPU_TORCH),!=$(GPU_TORCH)+cpu

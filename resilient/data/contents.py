@@ -270,6 +270,6 @@ def is_part(value: Any) -> bool:
         return False
     if isinstance(value, nn.Module):
         return next(value.parameters(), None) is None  # a transform, and not a model
-    if isinstance(value, Iterator) and kind.__module__.startswith(("torch", "_io")):
+    if isinstance(value, Iterator) and kind.__module__.startswith(("torch", "grain.", "_io")):
         return False  # its counters belong to its own processes or files
     return callable(value) or hasattr(kind, "__iter__") or hasattr(kind, "__getitem__")

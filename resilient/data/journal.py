@@ -42,11 +42,9 @@ from resilient.state.small.rng import Generators, RandomState
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
+    LoaderWatch,
     are_all_working,
     is_thread_of_torch,
-    keeping_child_handler,
-    kill_data_workers,
-    watching,
 )
 
 END = object()
@@ -149,12 +147,15 @@ class _Bookmark(NamedTuple):
 
     Attributes:
         generators: as the loader had left them.
+        own_generators: those among its variables, one read later. A state may lack a draw that
+            changes only the next epoch.
     """
 
     number: int
     reads: Reads
     state: bytes
     generators: Generators
+    own_generators: Values
 
 
 class Opened(NamedTuple):
@@ -198,6 +199,8 @@ class Journal:
         self.held: list[Any] = []
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
+        self._parts = self.variables.parts.values()
+        self._watch = LoaderWatch(hooks.check_interrupted)
         self._per_step, self._state_every = per_step, state_every * per_step
         workers = getattr(loader, "num_workers", 0)
         self._num_workers = max(1, workers) if type(workers) is int else 1
@@ -244,7 +247,7 @@ class Journal:
         """Create an iterator. It becomes the newest pass with `adopt`."""
         log = PassLog(self._hooks.epoch, self._hooks.step, self.variables.read())
         before, threads = self._random.read(), frozenset(threading.enumerate())
-        with keeping_child_handler(), self._hooks.writes.reading(is_batch=False):
+        with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             iterator = self._begin(log.epoch)
         return Opened(iterator, log, before, self._random.read(), threads)
 
@@ -286,7 +289,8 @@ class Journal:
         elif self._scalars is not None:
             self._scalars = self.variables.scalars()
         if bookmark is not None:
-            self._unverified, self._num_since_state = bookmark, 0
+            own = {} if self._scalars is None else self.variables.generators()
+            self._unverified, self._num_since_state = bookmark._replace(own_generators=own), 0
         self._num_since_state += 0 not in self._hooks.next_skips  # stay before the substitute
         if self._unverified and self._num_since_state >= self._num_verified:
             self._bookmark, self._unverified = self._unverified, None
@@ -298,11 +302,7 @@ class Journal:
 
     def _next(self) -> Any:
         try:
-            with (
-                self._hooks.writes.reading(),
-                keeping_child_handler(),
-                watching(self.iterator, self._hooks.check_interrupted),
-            ):
+            with self._hooks.writes.reading(), self._watch.reading(self.iterator):
                 return next(self.iterator, END)
         except DataWorkerDied as died:
             self._hooks.blame(died, f"a batch near number {self.num_read}", None)
@@ -355,7 +355,7 @@ class Journal:
         self._next_state = index + self._state_every
         try:
             with self._set_apart(), self._hooks.writes.reading(is_batch=False):
-                state = libraries.read_state(self._loader, self.iterator)
+                state = libraries.read_state(self._loader, self._parts, self.iterator, index)
             data = zlib.compress(dump(state, "its state"), 1)
         except Exception as error:  # the script does not need this state
             self.why_no_state = f"{type(error).__name__}: {error}"
@@ -365,7 +365,7 @@ class Journal:
         if state is None or is_large:
             return None
         self.add_up()
-        return _Bookmark(len(self.passes) - 1, self.passes[-1].reads, data, self._left)
+        return _Bookmark(len(self.passes) - 1, self.passes[-1].reads, data, self._left, {})
 
     def add_up(self) -> None:
         """Bring `reads` of the newest pass up to date."""
@@ -390,11 +390,18 @@ class Journal:
 
     def close(self) -> None:
         """Stop the data workers. An iterator may wait for ever for a thread of its own."""
-        kill_data_workers(self.iterator, self._loader)
+        self._watch.kill(self._parts)
+        closers = libraries.closers_of(self._loader, self._parts, self.iterator)
         held = [self.iterator] if self._scalars is None and self.iterator is not None else []
         self.drop()
-        if held:
-            (thread := threading.Thread(target=held.clear, daemon=True)).start()
+
+        def close_all() -> None:
+            while closers:
+                closers.pop()()
+            held.clear()
+
+        if held or closers:
+            (thread := threading.Thread(target=close_all, daemon=True)).start()
             thread.join(_CLOSE_WAIT_S)
 
     @contextmanager
@@ -512,6 +519,9 @@ class Journal:
         """Begin a new journal between two epochs, because other batches follow."""
         self.passes, self._bookmark = [], None
 
+    def forget_state(self) -> None:
+        self._bookmark = None
+
     def borrow(self, data: bytes, first: int) -> None:
         """Take the journal of another rank, with this rank's first checksum of the newest pass."""
         self.decode(data)
@@ -599,6 +609,9 @@ class Journal:
             self._hooks.show_step(log.step + index // self._per_step)
             self._apply(changes[index])
             batch = self._take_again(log, index)
+            if bookmark is not None and index == bookmark.reads.num:
+                libraries.end_continuing(self._parts)
+                self._apply(bookmark.own_generators)
             if (batch is END) != (index == log.reads.num):
                 raise OtherBatches(f"epoch {log.epoch} has another number of batches")
             if batch is not END:
@@ -638,13 +651,13 @@ class Journal:
             self.variables.write(log.variables)
         self._hooks.show_step(log.step)
         self._apply(changes[_OPENING])
-        with keeping_child_handler(), self._hooks.writes.reading(is_batch=False):
+        with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             if bookmark is None:
                 self.iterator = self._begin(log.epoch)
                 return changes
             state = load(zlib.decompress(bookmark.state))
             self.iterator = libraries.continue_from(
-                state, self._loader, lambda: self._begin(log.epoch)
+                state, self._loader, self._parts, lambda: self._begin(log.epoch)
             )
         self._random.write(bookmark.generators)
         return changes

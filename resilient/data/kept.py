@@ -27,9 +27,11 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from resilient.data import libraries
 from resilient.data.contents import describe_samples
 from resilient.data.journal import END, Journal, Opened, OtherBatches, ReadError, Reads, Way
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
+from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.state.gather import gather_distinct, gather_words
@@ -74,6 +76,15 @@ def plain_sampler_of(loader: Any) -> Any:
     has_additions = vars(loader).keys() - vars(DataLoader(loader.dataset)).keys()
     is_plain = loader.in_order and loader.batch_size and not has_additions
     return loader.sampler if is_plain else None
+
+
+def in_own_loader(data: Any, batch_size: Any, shuffle: bool, options: dict[str, Any]) -> Any:
+    """Return a loader with these arguments if the data divides itself by rank, or else the data."""
+    if not isinstance(data, IterableDataset):
+        return data
+    if not libraries.divides_itself(data, parts_in(data).values()):
+        return data
+    return libraries.loader_for(data, 1 if batch_size is ... else batch_size, shuffle, options)
 
 
 def is_standard(loader: Any, replica: tuple[int, int]) -> bool:
@@ -168,9 +179,10 @@ class KeptLoader(StandIn, Replicated):
         self._is_looping = self._was_dropped = False
         self._ahead: tuple[Any, Generators] | None = None  # a batch beyond the announced length
         self._saved_identity: Mapping[str, Any] = {}
+        self._is_divided = (num_replicas or context.replica[1]) > 1
         # These four values are equal on all ranks; see `_compare_ranks`.
         self._compared_epoch, self._firsts, self._is_even = -1, b"", True
-        self._num_shared = 0 if (num_replicas or context.replica[1]) > 1 else NUM_SHARED
+        self._num_shared = 0 if self._is_divided else NUM_SHARED
         self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
         self.iterable = iterable
 
@@ -404,6 +416,8 @@ class KeptLoader(StandIn, Replicated):
         )  # fmt: skip
         if is_over:
             return
+        place = self._context.rank, self._context.world_size
+        libraries.check_sets(name, self._parts, *place, self._is_divided)
         if hooks.step and self._saved_identity:
             self._restore_journal()
         if (trained := journal.trained) is not None:
@@ -444,6 +458,8 @@ class KeptLoader(StandIn, Replicated):
                 )
             donor, rank = epochs.index(newest), self._context.rank
             (found,) = gather_distinct([data if rank == donor else b""], None)
+            if libraries.has_barriers(self._parts):
+                journal.forget_state()
             if not data:
                 journal.borrow(found[donor], array.array("I", self._firsts)[rank])
                 say(

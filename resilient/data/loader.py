@@ -26,11 +26,13 @@ from torch.utils.data import DataLoader
 
 from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
+from resilient.data.libraries import refuse_rebuilding
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
 from resilient.data.sources import Shards
 from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
 from resilient.data.stream import Stream
+from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.state.objects.protectable import Replicated
@@ -159,6 +161,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         kind, prefetcher = DataLoader, Prefetcher.find(dataset)
         if prefetcher is not None:
             dataset = prefetcher.plain
+        if is_stream(data := dataset.dataset if isinstance(dataset, DataLoader) else dataset):
+            refuse_rebuilding(data, parts_in(data).values())
         if isinstance(dataset, DataLoader):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)

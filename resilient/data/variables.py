@@ -31,6 +31,7 @@ import numpy
 from torch import Tensor, nn
 
 from resilient.data.contents import Hasher, is_part
+from resilient.data.libraries import properties_of
 from resilient.errors import ConfigError
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.values import Converter, dump, fill, is_generator, load
@@ -70,11 +71,14 @@ class Variables:
             if type(value) in _SCALARS
         }
 
-    def _encoded(self) -> Values:
+    def generators(self) -> Values:
+        return self._encoded(is_generator)
+
+    def _encoded(self, is_wanted: Callable[[Any], bool] | None = None) -> Values:
         found = {}
         for path, part in self._owners.items():
             for name, value in _attributes(part).items():
-                if _is_small(value):
+                if (is_wanted or _is_small)(value):
                     with suppress(ConfigError):
                         found[f"{path}.{name}"] = encoded(value)
         return found
@@ -97,8 +101,8 @@ class Variables:
         if (part := self._owners.get(path)) is None:
             return
         value = fill(_attributes(part).get(name), Converter().from_plain(load(data), key))
-        if type(part) is CellType:
-            part.cell_contents = value
+        if type(part) is CellType or name in properties_of(part):
+            setattr(part, name, value)
             return
         if name == "epoch" and hasattr(type(part), "set_epoch"):
             part.set_epoch(value)  # it may also compute a large order
@@ -145,7 +149,8 @@ def _inner(value: Any) -> dict[Any, Any]:
 
 def _attributes(part: Any) -> dict[str, Any]:
     if type(part) is not CellType:
-        return dict(vars(part))  # a thread may add an attribute
+        # The result is a copy, because a thread may add an attribute.
+        return vars(part) | {name: getattr(part, name) for name in properties_of(part)}
     with suppress(ValueError):  # the variable has no value yet
         return {_CONTENT: part.cell_contents}
     return {}

@@ -26,7 +26,7 @@ from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.checks.script import ScriptChecks
-from resilient.data import samples
+from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
 from resilient.data.processes import FirstPasses
@@ -725,6 +725,7 @@ class TrainCall:
                     hooks.writes.name_unrecorded(says_limits=not self.generation_context.rank)
             hooks.loader.release()
         self._first_passes.close(is_interrupted=is_interrupted)
+        libraries.end_call(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()
         self._batch_hooks, self.epochs.loaders = [], []
         self._mesh = self._data_mesh = self._checks = None

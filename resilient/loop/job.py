@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from resilient.data.kept import AnyLoader, KeptLoader, is_own_loader, is_standard
+from resilient.data.kept import AnyLoader, KeptLoader, in_own_loader, is_own_loader, is_standard
 from resilient.data.loader import JobLoader
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
@@ -202,6 +202,8 @@ class Job:
             is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
             rebuild = is_standard(dataset, replica) and not (is_shared and dataset.num_workers)
         rebuild |= bool(call.context.exact or max_batch_size or whole_batches or equal_batches)
+        if has_arguments:
+            dataset = in_own_loader(dataset, batch_size, shuffle, options)
         if not rebuild and is_own_loader(dataset, has_arguments):
             return call.loader(
                 KeptLoader,

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.checks.recorder import Recorder, simplify_layers
-from resilient.data.kept import StandIn, is_own_loader, iterator_of
+from resilient.data.kept import StandIn, in_own_loader, is_own_loader, iterator_of
 from resilient.data.loader import arguments_of
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import Shuffler
@@ -101,6 +101,9 @@ class PlainJob:
         known = signature(DataLoader.__init__).parameters
         has_arguments = batch_size is not ... or shuffle or not known.keys().isdisjoint(options)
         rebuild = any(map(options.get, _REBUILDING))
+        if has_arguments:
+            of_torch = {name: value for name, value in options.items() if name in known}
+            dataset = in_own_loader(dataset, batch_size, shuffle, of_torch)
         if not rebuild and is_own_loader(dataset, has_arguments):
             adapters.accept_kept_loaders()
             return PlainKeptLoader(dataset, accumulate, self.world_size, lambda: self._epoch)

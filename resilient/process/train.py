@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from resilient import imports
 from resilient.adapter import registry as adapters
+from resilient.data import libraries
 from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
@@ -166,6 +167,7 @@ def train(
             with groups.made_already() if init_process_group else nullcontext():
                 try:
                     adapters.begin_call(call.place)
+                    libraries.begin_call(call.steps.check, is_rehearsal=call.is_rehearsal)
                     with suppress(AlreadyReturned):
                         result = fn(Job(call), *args, **kwargs)
                     call.context.has_result = result is not None

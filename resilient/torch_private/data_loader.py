@@ -27,7 +27,7 @@ import threading
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from multiprocessing import connection, util
 from queue import Empty
 from typing import Any
@@ -38,6 +38,7 @@ from torch.utils.data import DataLoader, _utils
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
+from resilient.errors import Interrupted
 from resilient.patches import around, patch
 
 pin_memory = _utils.pin_memory.pin_memory
@@ -140,11 +141,57 @@ _watched: dict[int, tuple[Any, Check]] = {}
 """The arguments of each open block of `watching`, by the ids of its iterator and of its pipe."""
 
 
+class LoaderWatch:
+    """Watches the data workers of a loader, also if a generator hides the iterator of torch."""
+
+    def __init__(self, check: Check) -> None:
+        self._check = check
+        self._iterators: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    @contextlib.contextmanager
+    def reading(self, iterator: Any = None) -> Iterator[None]:
+        """Apply `watching` to this iterator, and to each one for which this thread waits."""
+        _patch_iterators(_MultiProcessingDataLoaderIter)
+        if data_workers(iterator):
+            self._iterators.add(iterator)
+        thread = threading.get_native_id()  # it differs in a forked data worker
+        outer, _readers[thread] = _readers.get(thread), self
+        try:
+            with keeping_child_handler(), watching(iterator, self._check):
+                yield
+        finally:
+            _readers[thread] = outer
+
+    @contextlib.contextmanager
+    def watching_inner(self, iterator: Any) -> Iterator[None]:
+        self._iterators.add(iterator)
+        try:
+            with watching(iterator, self._check):
+                yield
+        except (DataWorkerDied, Interrupted):
+            kill_data_workers(iterator)  # the generator would wait for them while it ends
+            raise
+
+    def kill(self, loaders: Iterable[Any]) -> None:
+        """Kill all data workers that were seen, unless an unknown loader will use them again."""
+        owners = {id(getattr(one, "__dict__", {}).get("_iterator")): one for one in loaders}
+        for iterator in list(self._iterators):
+            if id(iterator) in owners or not getattr(iterator, "_persistent_workers", False):
+                kill_data_workers(iterator, owners.get(id(iterator)))
+
+
+_readers: dict[int, LoaderWatch | None] = {}
+"""The open block of `LoaderWatch.reading` in each thread."""
+
+
 @functools.cache  # a temporary patch of the iterator would slow down each batch
 def _patch_iterators(kind: Any) -> None:
     def get(iterator: Any, *args: Any, **kwargs: Any) -> Any:
         if block := _watched.get(id(iterator)):
             return _try_get_data(*block, *args, **kwargs)
+        if (reader := _readers.get(threading.get_native_id())) and data_workers(iterator):
+            with reader.watching_inner(iterator):
+                return get(iterator, *args, **kwargs)
         return usual_get(iterator, *args, **kwargs)
 
     usual_get = patch(kind, "_try_get_data", lambda its: functools.wraps(its)(get))

@@ -179,8 +179,8 @@ def _is_alive(pid: int) -> bool:
 
 def _free_shared_memory(pids: Iterable[int]) -> None:
     """Delete the files that these processes have left in /dev/shm. torch names them
-    torch_PID_NUMBER."""
-    mine = tuple(f"torch_{pid}_" for pid in pids)
+    torch_PID_NUMBER, and litdata does the same with its prefixes."""
+    mine = tuple(f"{prefix}_{pid}_" for pid in pids for prefix in ("torch", "ldshm", "ldw"))
     for name in _names_in(_SHARED_MEMORY) if mine else ():
         if name.startswith(mine):
             try:
