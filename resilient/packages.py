@@ -31,6 +31,7 @@ LIBRARIES = imports.IMPORTED_AHEAD | {
     *("einops", "cv2", "h5py", "sympy", "numba", "regex", "tiktoken", "gymnasium", "webdataset"),
     *("fsspec", "boto3", "requests", "psutil", "pytest", "_pytest", "networkx", "jinja2", "joblib"),
     *("httpx", "filelock", "packaging", "sentencepiece", "polars", "nltk", "librosa", "skimage"),
+    *("litdata", "streaming", "grain"),
 }
 """Packages whose private variables are caches, or belong to threads and to native code. These stay
 as they are. A missing name costs time, a line or a new process."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,8 @@ def train(job: Any, args: argparse.Namespace) -> None:
     for epoch in range(NUM_EPOCHS) if job is None else job.epochs(NUM_EPOCHS):
         if args.pipeline == "torchdata":
             loader.sampler.set_epoch(epoch)
+        if epoch == args.die and not (args.out / "died").exists():
+            die_before_the_batches(job, loader.dataset, args.out)
         for batch in loader:
             if job is not None:
                 pause(job, args)
@@ -53,6 +56,14 @@ def train(job: Any, args: argparse.Namespace) -> None:
             seen += numbers
     state = {"model": model.state_dict(), "seen": seen}
     torch.save(state, args.out / f"final-{dist.get_rank()}.pt")
+
+
+def die_before_the_batches(job: Any, data: Any, out: Path) -> None:
+    """Kill rank 1 when rank 0 waits in the barrier of mosaicml-streaming."""
+    if job.rank:
+        wait_at_gate(lambda: data._shared_barrier.num_enter)
+        (out / "died").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
 
 
 def pause(job: Any, args: argparse.Namespace) -> None:
@@ -77,6 +88,7 @@ if __name__ == "__main__":
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--workers", type=int, default=NUM_WORKERS)
     parser.add_argument("--stop", type=int)
+    parser.add_argument("--die", type=int, help="the epoch before whose batches a rank dies")
     parser.add_argument("--gate", type=int)
     parser.add_argument("--own-nodes", action="store_true", help="each rank has its own node")
     parser.add_argument("--as-set", action="store_true", help="job.loader() makes the loader")

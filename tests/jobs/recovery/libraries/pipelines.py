@@ -10,7 +10,7 @@ import itertools
 import sys
 import sysconfig
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -25,7 +25,15 @@ def load(name: str) -> Any:
         sys.path.append(str(PACKAGES))
     for examples in ("streaming.vision", "streaming.text"):
         sys.modules.setdefault(examples, ModuleType(examples))
-    return importlib.import_module(name)
+    library = importlib.import_module(name)
+    if name == "streaming":
+        library.base.shared.prefix._each_prefix_int = own_prefixes
+    return library
+
+
+def own_prefixes() -> Iterator[int]:
+    """Separate the tests and their nodes, which all have the same /dev/shm."""
+    return itertools.count(first_prefix(Path(sys._getframe(1).f_locals["streams_local"][0])))
 
 
 def write(directory: Path, num_samples: int) -> None:
@@ -93,9 +101,7 @@ class Pipelines:
         return self.litdata(mix(sets, weights=weights, iterate_over_all=not weights), **options)
 
     def mosaic_set(self) -> Any:
-        # All tests and all nodes of this machine have the same /dev/shm.
-        first, count = first_prefix(self.cache), self.count
-        load("streaming.base.shared.prefix")._each_prefix_int = lambda: itertools.count(first)
+        count = self.count
 
         class Counted(load("streaming").StreamingDataset):
             def __getitem__(self, index: int) -> Any:

@@ -6,15 +6,17 @@ An epoch of the jobs has 24 steps.
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 import torch
 
-from tests.jobs.launcher.harness import descendants_of
+from tests.jobs.launcher.harness import descendants_of, is_alive
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 from tests.jobs.recovery.harness import Run, final_state
 from tests.jobs.recovery.libraries.libraries_script import NUM_EPOCHS, NUM_SAMPLES
@@ -42,7 +44,7 @@ def left_by_mosaic(out: Path, directory: Path) -> list[Path]:
 
 @pytest.fixture(autouse=True)
 def removes_files_of_mosaic(tmp_path: Path) -> Iterator[None]:
-    """Remove its locks, which it also leaves under torchrun, and the memory of a lost node."""
+    """Remove its locks, which it also leaves under torchrun, and the memory of a failed test."""
     yield
     for directory in (Path(tempfile.gettempdir()), SHARED_MEMORY):
         for path in left_by_mosaic(tmp_path, directory):
@@ -71,8 +73,7 @@ def assert_as_torchrun(tmp_path: Path) -> Callable[..., None]:
 
 
 def assert_quiet(run: Run) -> None:
-    print(run.stderr)  # DEBUG
-    for words in ("does not repeat", "would read all", "does not restore", "Traceback"):
+    for words in ("does not repeat", "would read all", "does not restore", "new process", "Traceback"):
         assert words not in run.stderr, run.text()
 
 
@@ -113,10 +114,7 @@ def test_a_new_node_takes_the_position_of_a_lost_one(
     job.start(), job.start()
     wait_until(lambda: len([*out.glob("at-gate-*")]) == 2, "both ranks are at the gate", job.seen)
     lost = min(job.agents, key=lambda agent: agent.ask_status()["leads"])
-    memory = shared_memory_below(lost.pid)
-    job.kill(lost)
-    for path in memory:
-        path.unlink(missing_ok=True)
+    lose_node(lost.pid)
     (out / "go").touch()
     job.start()
     run = Run.of_agents([agent for agent in job.agents if agent is not lost], out)
@@ -124,11 +122,23 @@ def test_a_new_node_takes_the_position_of_a_lost_one(
     assert_as_torchrun(run, *arguments)
 
 
-def shared_memory_below(pid: int) -> list[Path]:
-    """Return the files that would vanish with the node of this agent."""
-    maps = [Path(f"/proc/{process}/maps").read_text() for process in descendants_of(pid)]
-    inodes = {int(line.split()[4]) for line in "".join(maps).splitlines() if "/dev/shm/" in line}
-    return [Path(entry) for entry in os.scandir(SHARED_MEMORY) if entry.inode() in inodes]
+@pytest.mark.parametrize("num_workers", [0, 2])
+def test_a_survivor_leaves_the_barrier_of_mosaic(num_workers, launch, data, assert_as_torchrun):
+    arguments = "mosaic_in_torch", data, f"--workers={num_workers}"
+    options = "--interrupt-timeout=250", "--kill-timeout=260", "--rendezvous-timeout=270"
+    run = launch(*options, script=SCRIPT, arguments=(*arguments, "--die=1"), num_ranks=2).wait()
+    assert (run.code, run.generations) == (0, 2), run.text()
+    assert_as_torchrun(run, *arguments)
+
+
+def lose_node(agent: int) -> None:
+    """Kill the processes of a node. Its resource trackers free its memory, and then end."""
+    pids = [agent, *descendants_of(agent)]
+    for pid in pids:
+        with suppress(FileNotFoundError, ProcessLookupError):
+            if "resource_tracker" not in Path(f"/proc/{pid}/cmdline").read_text():
+                os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: not any(map(is_alive, pids)), "the node is gone")
 
 
 def test_a_set_from_before_the_train_function_is_refused(launch, data):
