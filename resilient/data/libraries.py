@@ -267,13 +267,24 @@ def _correct_litdata(loader: Any) -> None:
     for number, data in enumerate(sets):
         if not data._state_dict:
             continue
-        # Only the data workers take the epoch, so each later state would name an older one.
-        data.current_epoch = data._state_dict["current_epoch"]
+        _take_epoch(data, data._state_dict)  # the call may have imported litdata itself
         if loader.num_workers and loader.backend == "process":
             by_worker = loader._num_samples_yielded_wrapper.items()
             counts = {worker: of_sets[number] for worker, of_sets in by_worker}
             resume = functools.partial(_resume_data_worker, data, counts)
             patch(data, "_resume", lambda _, resume=resume: resume)  # type: ignore[misc]
+
+
+def _take_epoch(data: Any, state: Any) -> None:
+    """Give a set the epoch of its loaded state. litdata does this only where it iterates, so each
+    `state_dict` would return an older epoch, and would even write it into the loaded state."""
+    if state:
+        data.current_epoch = state["current_epoch"]
+
+
+def _load_set(load: Any, data: Any, state_dict: Any) -> None:
+    load(data, state_dict)
+    _take_epoch(data, state_dict)
 
 
 def _resume_data_worker(data: Any, counts: dict[int, int], *plan: Any) -> None:
@@ -309,12 +320,12 @@ class _MosaicCall:
         self.sets: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._check, self._is_rehearsal = check, is_rehearsal
         self._created: list[Any] = []
-        self._thread, self._patches = threading.get_native_id(), ExitStack()
+        self._thread = threading.get_native_id()
         dataset, barrier = sys.modules[_MOSAIC_SET[0]], sys.modules["streaming.base.shared.barrier"]
-        patch(dataset.StreamingDataset, "__init__", around(self._create_set), until=self._patches)
-        patch(dataset.SharedMemory, "__init__", around(self._open_memory), until=self._patches)
+        patch(dataset.StreamingDataset, "__init__", around(self._create_set), until=_patches)
+        patch(dataset.SharedMemory, "__init__", around(self._open_memory), until=_patches)
         for module in (dataset, barrier):
-            patch(module, "sleep", around(self._sleep), until=self._patches)
+            patch(module, "sleep", around(self._sleep), until=_patches)
 
     def _create_set(self, create: Any, data: Any, /, *args: Any, **kwargs: Any) -> None:
         if self._is_rehearsal:
@@ -327,6 +338,9 @@ class _MosaicCall:
         # Otherwise each `state_dict` after a recovery would keep two files open.
         atexit.unregister(memory.cleanup)
         self._created += memory.created_shms
+        is_read = kwargs.get("create") is False and kwargs.get("name", "").endswith("_resume")
+        if is_read and not memory.buf[0]:
+            raise FileNotFoundError("another rank has only begun to load its state")
 
     def _sleep(self, sleep: Any, duration_s: float) -> None:
         if threading.get_native_id() == self._thread:  # it may wait for a dead rank
@@ -335,7 +349,6 @@ class _MosaicCall:
 
     def close(self, is_interrupted: bool) -> None:
         """End the threads, and remove the names of the memory. It stays mapped for its users."""
-        self._patches.close()
         for data in list(self.sets.values()):
             if is_interrupted and hasattr(data, "_event"):
                 data._event.set()
@@ -352,6 +365,7 @@ class _MosaicCall:
 
 
 _mosaic: _MosaicCall | None = None
+_patches = ExitStack()  # of the current call
 
 
 def begin_call(check: Check, *, is_rehearsal: bool = False) -> None:
@@ -359,6 +373,8 @@ def begin_call(check: Check, *, is_rehearsal: bool = False) -> None:
     global _mosaic
     if _class(_MOSAIC_SET) or _class(_GRAIN_ITERATOR):
         _start_resource_tracker()
+    if kind := _class(_LITDATA_SET):  # any protected object may have the state of such a set
+        patch(kind, "load_state_dict", around(_load_set), until=_patches)
     if _class(_MOSAIC_SET) and not missing(MOSAIC_NAMES):
         _mosaic = _MosaicCall(check, is_rehearsal)
 
@@ -366,6 +382,7 @@ def begin_call(check: Check, *, is_rehearsal: bool = False) -> None:
 def end_call(*, is_interrupted: bool) -> None:
     """Free what the libraries have created since `begin_call`, after their data workers."""
     global _mosaic
+    _patches.close()
     ended, _mosaic = _mosaic, None
     if ended is not None:
         ended.close(is_interrupted)

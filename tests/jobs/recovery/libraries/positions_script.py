@@ -126,6 +126,11 @@ def positions(directory: Path, library: str) -> None:
         libraries.begin_call(lambda: None)
         loader = make()
         assert "remove rebuild=True" in refusal_of(lambda: make_loader(loader, 1))
+    if library == "litdata":  # the job does this with each protected object
+        for _ in range(2):
+            next(iter(loader))
+        (other := make()).load_state_dict(loader.state_dict())
+        assert other.state_dict()["dataset"]["current_epoch"] == 2
     if library == "streaming":
         assert "in each call" in refusal_of(lambda: training_on(lambda: loader).until(1))
     libraries.end_call(is_interrupted=True)
