@@ -29,7 +29,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from resilient.data.splitting import is_stateful, is_stream
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.private_names import Names, missing, require
@@ -138,6 +137,10 @@ def properties_of(part: Any) -> tuple[str, ...]:
 # ---------------------------------------------------------------- positions
 
 
+def is_stateful(source: Any) -> bool:
+    return hasattr(source, "state_dict") and hasattr(source, "load_state_dict")
+
+
 def read_state(loader: Any, parts: Parts, iterator: Any, num_read: int) -> Any:
     """Return the position of a loader after its newest batch, or None if it has none now.
 
@@ -192,7 +195,7 @@ def _owner_of_state(loader: Any) -> Any:
         return loader if kind == "DataLoaderShard" and is_stateful(loader.base_dataloader) else None
     owners = [loader]
     # The position of another data set with data workers is in these processes.
-    if isinstance(loader, DataLoader) and is_stream(loader.dataset):
+    if isinstance(loader, DataLoader) and isinstance(loader.dataset, IterableDataset):
         owners += _among([loader.dataset], _MOSAIC_SET) if loader.num_workers else [loader.dataset]
     owner = next(filter(is_stateful, owners), None)
     needs_loader = _among([owner], _LITDATA_SET, _LITDATA_MIXTURE, _LITDATA_PARALLEL)

@@ -26,11 +26,11 @@ from torch.utils.data import DataLoader
 
 from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
-from resilient.data.libraries import refuse_rebuilding
+from resilient.data.libraries import is_stateful, refuse_rebuilding
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
 from resilient.data.sources import Shards
-from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stateful, is_stream
+from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stream
 from resilient.data.stream import Stream
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError

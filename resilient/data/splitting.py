@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from resilient.data.contents import checksum_of
+from resilient.data.libraries import is_stateful
 from resilient.data.processes import sendable
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
@@ -37,10 +38,6 @@ _MAX_SEARCHED = 1000
 def is_stream(dataset: Any) -> bool:
     """Return whether the data can only be read forwards."""
     return isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__")
-
-
-def is_stateful(source: Any) -> bool:
-    return hasattr(source, "state_dict") and hasattr(source, "load_state_dict")
 
 
 class ShardBatch(NamedTuple):

@@ -67,7 +67,7 @@ class Variables:
         return {
             (path, name): value
             for path, part in self._owners.items()
-            for name, value in _attributes(part).items()
+            for name, value in _with_properties(part).items()
             if type(value) in _SCALARS
         }
 
@@ -77,7 +77,7 @@ class Variables:
     def _encoded(self, is_wanted: Callable[[Any], bool] | None = None) -> Values:
         found = {}
         for path, part in self._owners.items():
-            for name, value in _attributes(part).items():
+            for name, value in _with_properties(part).items():
                 if (is_wanted or _is_small)(value):
                     with suppress(ConfigError):
                         found[f"{path}.{name}"] = encoded(value)
@@ -149,11 +149,14 @@ def _inner(value: Any) -> dict[Any, Any]:
 
 def _attributes(part: Any) -> dict[str, Any]:
     if type(part) is not CellType:
-        # The result is a copy, because a thread may add an attribute.
-        return vars(part) | {name: getattr(part, name) for name in properties_of(part)}
+        return dict(vars(part))  # a thread may add an attribute
     with suppress(ValueError):  # the variable has no value yet
         return {_CONTENT: part.cell_contents}
     return {}
+
+
+def _with_properties(part: Any) -> dict[str, Any]:
+    return _attributes(part) | {name: getattr(part, name) for name in properties_of(part)}
 
 
 def _is_small(value: Any) -> bool:

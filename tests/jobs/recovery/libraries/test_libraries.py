@@ -73,7 +73,7 @@ def assert_as_torchrun(tmp_path: Path) -> Callable[..., None]:
 
 
 def assert_quiet(run: Run) -> None:
-    for words in ("not repeat", "would read all", "not restore", "new process", "Traceback"):
+    for words in ("not repeat", "resilient: ", "Traceback"):
         assert words not in run.stderr, run.text()
 
 
