@@ -91,6 +91,7 @@ def loader_for(data: Any, batch_size: int | None, shuffle: bool, options: dict[s
 
 def refuse_rebuilding(data: Any, parts: Parts) -> None:
     """Raise ConfigError if a built loader would divide the share of a rank again."""
+    data = data.dataset if isinstance(data, DataLoader) else data
     if divides_itself(data, parts) or _among([data], _GRAIN_LOADER):
         raise ConfigError(
             f"this {type(data).__name__} divides itself by rank, so the job can only keep its "

@@ -161,8 +161,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         kind, prefetcher = DataLoader, Prefetcher.find(dataset)
         if prefetcher is not None:
             dataset = prefetcher.plain
-        if is_stream(data := dataset.dataset if isinstance(dataset, DataLoader) else dataset):
-            refuse_rebuilding(data, parts_in(data).values())
+        refuse_rebuilding(dataset, parts_in(dataset).values())
         if isinstance(dataset, DataLoader):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
