@@ -35,6 +35,7 @@ MAX_PATH_BYTES = 107 - len("/12345/listener-xxxxxxxx")
 _JOB = re.compile(r"resilient-\d+-[0-9a-f]{8}")
 _MARK = "process-"
 _SHARED_MEMORY = "/dev/shm"
+_PREFIXES = "torch_{}_", "ldshm_{}_", "ldw_{:x}_"
 _WAIT_DEAD_S = 1.0
 _UNLOCKED_S = 1.0
 """More than the time between making a directory and locking it."""
@@ -180,7 +181,7 @@ def _is_alive(pid: int) -> bool:
 def _free_shared_memory(pids: Iterable[int]) -> None:
     """Delete the files that these processes have left in /dev/shm. torch names them
     torch_PID_NUMBER, and litdata does the same with its prefixes."""
-    mine = tuple(f"{prefix}_{pid}_" for pid in pids for prefix in ("torch", "ldshm", "ldw"))
+    mine = tuple(prefix.format(pid) for pid in pids for prefix in _PREFIXES)
     for name in _names_in(_SHARED_MEMORY) if mine else ():
         if name.startswith(mine):
             try:

@@ -112,7 +112,7 @@ def positions(directory: Path, library: str) -> None:
     if library in ("litdata", "streaming"):
         pipelines.write(directory, SIZE)
     gc.freeze()
-    gc.unfreeze = lambda: None  # litdata would then collect all of torch before each pass
+    gc.freeze = gc.unfreeze = lambda: None  # or litdata collects all of torch before each pass
     made = pipelines.Pipelines(directory, SIZE, directory / "cache0", directory / "reads")
     for name, options in CASES[library]:
         print(name, options)
