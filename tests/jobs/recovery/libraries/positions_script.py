@@ -121,6 +121,7 @@ def positions(directory: Path, library: str) -> None:
     if library in ("litdata", "streaming"):
         # No state has the random numbers of data workers, but the earlier epochs are not needed.
         check_faults(training_on(make, collate_fn=augment, **WORKERS), [220], Way.PASS)
+        check_faults(training_on(lambda: FirstBatches(make())), [15], Way.STATE)
         check_faults(training_on(lambda: FirstBatches(make(**PERSISTENT))), [15], Way.STATE)
         libraries.end_call(is_interrupted=True)
         libraries.begin_call(lambda: None)
