@@ -228,6 +228,8 @@ class Indexed:
 
     Attributes:
         base_seed: the newest seed that the loader has drawn for data workers, or None.
+        shares_generator: two loads in this process have drawn from a global generator, and so has
+            the training between them.
 
     Args:
         plain: has the arguments of the script. It is not kept.
@@ -260,7 +262,7 @@ class Indexed:
             self._workers = Loader(
                 self._loading, plain.num_workers, given, hooks.check_interrupted, hooks.writes
             )
-        self._generators = RandomState()
+        self._generators, self._left, self.shares_generator = RandomState(), Generators(), False
         self._columns: int | None = None
         self._newest: _Newest | None = None
         self._unsummed: tuple[_Newest, BatchChecksum] | None = None  # until its device is ready
@@ -372,17 +374,7 @@ class Indexed:
             with writes.as_at(variables):
                 drawn = shuffler.repeat(start)
         else:
-            for part in shuffler.parts:
-                if isinstance(part, EpochSampler) and part.follows_job:
-                    part.epoch = position.epoch
-            if is_alone or not (trains or shuffler.is_whole):
-                start = DrawStart(RandomState().read(), shuffler.read())
-                drawn = shuffler.draw()
-            else:
-                drawn, start = shuffler.draw_together(may_differ=self._may_differ(dealer))
-                self._own_draw = start.generators if start.is_own else None
-                self._start = start._replace(generators=Generators()) if start.is_own else start
-            self._attributes = shuffler.read()
+            drawn, start = self._draw_first(position.epoch, dealer, is_alone)
         if trains:
             self._check_movable(dealer, is_moved)
         if start.is_own:
@@ -402,6 +394,22 @@ class Indexed:
             shard, num_batches, dealer, division.accumulate if trains else 1, division,
             position.epoch, shuffler.is_even, self._loading.is_batched, trains,
         )  # fmt: skip
+
+    def _draw_first(self, epoch: int, dealer: Dealer, is_alone: bool) -> tuple[list[Any], DrawStart]:
+        """Return the order of a new pass, and what is needed to repeat it."""
+        shuffler, trains = self._shuffler, self._hooks.protected
+        for part in shuffler.parts:
+            if isinstance(part, EpochSampler) and part.follows_job:
+                part.epoch = epoch
+        if is_alone or not (trains or shuffler.is_whole):
+            start = DrawStart(RandomState().read(), shuffler.read())
+            drawn = shuffler.draw()
+        else:
+            drawn, start = shuffler.draw_together(may_differ=self._may_differ(dealer))
+            self._own_draw = start.generators if start.is_own else None
+            self._start = start._replace(generators=Generators()) if start.is_own else start
+        self._attributes = shuffler.read()
+        return drawn, start
 
     def _may_differ(self, dealer: Dealer) -> bool:
         """Return whether each rank draws with its own random numbers, as under torchrun.
@@ -488,6 +496,11 @@ class Indexed:
             self._workers.names_draws = not trains
         return _Random(WorkerRandom(base_seed, {} if trains else None), ahead)
 
+    @property
+    def carries_draws(self) -> bool:
+        """Whether data workers have drawn from generators with which the next pass continues."""
+        return bool(self._is_persistent and self._random.workers and self._random.workers.states)
+
     def _keep(self, random: _Random) -> None:
         self._random = random = random._replace(draw=self._own_draw)
         if self._hooks.protected:
@@ -502,6 +515,7 @@ class Indexed:
         if self._pass is None or not position.num_before:
             self.end_pass()  # new data workers see what the script has changed in the data set
             self._pass, self._random = self._draw(position), self._random_at(position)
+            self._left = Generators()
             if self._must_verify:
                 self._verify(position.epoch)
         if position.num_before >= self._pass.num_steps:
@@ -669,7 +683,9 @@ class Indexed:
     def _note(self, newest: _Newest, data: Any) -> None:
         if self._unsummed is None:
             if newest.workers is None:
-                drawn = newest.generators.without(self._generators.read())
+                drawn = newest.generators.without(after := self._generators.read())
+                self.shares_generator |= any(map(all, zip(drawn.without(self._left), self._left, strict=True)))
+                self._left = after.without(newest.generators)
                 newest = newest._replace(generators=Generators() if self.division.exact else drawn)
             with suppress(Exception):  # a batch can be anything
                 self._unsummed = newest, BatchChecksum(data)
@@ -701,7 +717,7 @@ class Indexed:
                 f"some entries in the data of {hooks.writes.name} differ from those before the "
                 "interruption. Unless this is intended, let the set-up make the same data each time"
             )
-        newest = saved.newest
+        newest: Any = saved.newest
         is_known = newest is not None and newest.place == self._place_at(epoch)
         loads = self._plan_loads(newest) if is_known and not hooks.writes.missing else []
         # A `collate_fn` that runs in the rank may have a collective.

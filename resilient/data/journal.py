@@ -168,7 +168,7 @@ class Opened(NamedTuple):
     old_threads: frozenset[threading.Thread]
 
 
-_Encoded = tuple[bytes, PassLog, _Bookmark | None, Values, Values]
+_Encoded = tuple[bytes, PassLog, _Bookmark | None, Values, Values, Values]
 
 
 class Journal:
@@ -216,6 +216,7 @@ class Journal:
         self._num_since_state = self._next_state = 0
         self._before_epoch: Values = {}  # the variables
         self._after_batches: Values = {}
+        self._seeds = self.variables.first_generators()
 
     @property
     def num_read(self) -> int:
@@ -493,7 +494,7 @@ class Journal:
             return b""
         self._notice_writes()
         self.add_up()
-        variables = self._before_epoch, self._after_batches
+        variables = self._seeds, self._before_epoch, self._after_batches
         return msgspec.msgpack.encode((self._earlier, self.passes[-1], self._bookmark, *variables))
 
     def decode(self, data: bytes) -> None:
@@ -504,7 +505,8 @@ class Journal:
         """
         try:
             found = msgspec.msgpack.decode(data, type=_Encoded)
-            self._earlier, newest, self._bookmark, self._before_epoch, self._after_batches = found
+            self._earlier, newest, self._bookmark, self._seeds = found[:4]
+            self._before_epoch, self._after_batches = found[4:]
             self.passes = [*msgspec.msgpack.decode(self._earlier, type=list[PassLog]), newest]
         except msgspec.MsgspecError as error:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
@@ -517,15 +519,16 @@ class Journal:
 
     def forget(self) -> None:
         """Begin a new journal between two epochs, because other batches follow."""
-        self.passes, self._bookmark = [], None
+        self.passes, self._bookmark, self._seeds = [], None, self.variables.first_generators()
 
     def forget_state(self) -> None:
         self._bookmark = None
 
     def borrow(self, data: bytes, first: int) -> None:
         """Take the journal of another rank, with this rank's first checksum of the newest pass."""
+        seeds = self._seeds
         self.decode(data)
-        self._bookmark, trained = None, self.trained
+        self._seeds, self._bookmark, trained = seeds, None, self.trained
         self.passes = [
             replace(log, is_borrowed=True, failed=[], first=first if number == trained else None)
             for number, log in enumerate(self.passes)
@@ -550,6 +553,7 @@ class Journal:
         Raises:
             OtherBatches: the way has failed.
         """
+        self.variables.begin_with(self._seeds)
         first = {Way.PASS: self.trained or 0, Way.START: 0}.get(way, len(self.passes))
         if way is Way.STATE and self._bookmark is not None:
             first = self._bookmark.number

@@ -138,6 +138,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         is_at_end: the loop has received the last global batch of the epoch.
         seed: the argument of `Job.loader`.
         source: turns the position into batches.
+        would_read_ahead: the loader whose place this one takes loads each batch one step early.
         wrapper: is set if the script uses Accelerate.
     """
 
@@ -233,6 +234,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self._has_read = False
         self.wrapper: Wrapper | None = None
+        self.would_read_ahead, self._collate_fn = False, self.collate_fn
         self.prefetcher = prefetcher
 
     def _given_shards(self, num_replicas: int | None, context: LoaderContext) -> int | None:
@@ -341,6 +343,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
         """Yield the remaining global batches of the epoch. Each request commits the last step."""
+        if self.collate_fn is not self._collate_fn:
+            raise ConfigError(
+                "a loader that the job has built cannot get another collate_fn: pass your own "
+                "DataLoader with rebuild=False, which keeps it"
+            )
         if isinstance(self.source, Indexed):  # Lightning sets it after the loader is created
             self.source.use_worker_init_fn(self.worker_init_fn)
         while self._hooks.ask() and not self.is_at_end:
@@ -371,7 +378,19 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def _load(self, position: Position, microbatch: Microbatch) -> Any:
         with self._hooks.writes.reading():
-            return self.source.load(position, microbatch)
+            data = self.source.load(position, microbatch)
+        if self.would_read_ahead and getattr(self.source, "shares_generator", False):
+            self._name_other_numbers(
+                "it shares a generator with the training, and Accelerate would load it earlier"
+            )
+        return data
+
+    def _name_other_numbers(self, why: str) -> None:
+        if not (self.source.division.replica or self.source.division.exact):
+            self._say_once(
+                f"the data gets other random numbers than under torchrun, because {why}. For the "
+                "same bits, let the job keep your DataLoader with rebuild=False"
+            )
 
     def _name_late_writes(self) -> None:
         """Say once if a step has changed what torch would still read in this pass."""
@@ -522,6 +541,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def end_epoch(self) -> None:
         """Skip the remaining batches, because the next epoch begins."""
+        source = self.source
+        carries_draws = isinstance(source, Indexed) and source.carries_draws
+        if carries_draws and 0 < self._num_taken < (source.steps_per_epoch or 0):
+            self._name_other_numbers("torch's persistent data workers read beyond an early end")
         self._num_taken, self.is_at_end = 0, False
         self.source.end_epoch()
         self._hooks.writes.end_epoch()

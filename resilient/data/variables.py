@@ -87,6 +87,18 @@ class Variables:
         """Return the variables that differ from their first values."""
         return {key: data for key, data in self._encoded().items() if self._first.get(key) != data}
 
+    def first_generators(self) -> Values:
+        """Return the first states of the generators, which the set-up may leave to chance."""
+        owners = self._owners.items()
+        found = {f"{path}.{k}": v for path, part in owners for k, v in _attributes(part).items()}
+        keys = {id(value): key for key, value in found.items() if is_generator(value)}
+        return {key: self._first[key] for key in keys.values() if key in self._first}
+
+    def begin_with(self, generators: Values) -> None:
+        """Make a result of `first_generators` a part of the first values."""
+        self.write(generators)
+        self._first = self._encoded()
+
     def write(self, values: Values) -> None:
         """Return to a result of `read`, from this or another process."""
         now = self._encoded()
@@ -198,7 +210,7 @@ class VariableWatch:
         self._read_marks()
 
     def _read_values(self) -> list[Any]:
-        holders = [*map(vars, self._objects), *map(_attributes, self._cells)]
+        holders: list[Any] = [*map(vars, self._objects), *map(_attributes, self._cells)]
         return list(chain.from_iterable(map(dict.values, holders)))
 
     def _read_marks(self) -> None:
@@ -425,9 +437,7 @@ class Writes(Fields):
         """Bring the change of one variable up to date. data: its encoded value, if it is known."""
         value = self.watch.get(key)
         self._changes.pop(key, None)
-        if self.is_elsewhere(*self.watch.place_of(key)):
-            return
-        if is_generator(value) and self.has_journal:
+        if self._is_with_loader(key, value):
             return
         if key in self.of_data:
             if is_generator(value) and not self.is_stream:
@@ -442,6 +452,11 @@ class Writes(Fields):
             self._changes[key] = (_How.FILLED if value is first else _How.ASSIGNED) + data
         elif data or not self._is_as_at_first(key):
             self._changes[key] = _how_large(key, value, first) + (data or hashed)
+
+    def _is_with_loader(self, key: str, value: Any) -> bool:
+        """Return whether the loader restores this variable itself."""
+        is_drawn = is_generator(value) and self.has_journal
+        return is_drawn or self.is_elsewhere(*self.watch.place_of(key))
 
     def _is_as_at_first(self, key: str) -> bool:
         is_same = self.watch.marks.get(key) == self._first_marks.get(key)

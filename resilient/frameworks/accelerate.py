@@ -345,6 +345,7 @@ class _Preparation:
         if is_new and isinstance(source, Indexed):
             self._shard = self._divide(self._plain())
             source.follow(self._for_training)
+            self._loader.would_read_ahead = True
 
     def _for_training(self, division: Division) -> Any:
         """Return Accelerate's loader for the number of ranks with which the training began."""

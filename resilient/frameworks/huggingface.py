@@ -477,7 +477,7 @@ def _settings_of(prepared: Any) -> list[int]:
 
 def _set_epoch(loader: Any, epoch: int) -> None:
     """Do what the trainer does before it creates an iterator."""
-    inner = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
+    inner: Any = getattr(getattr(loader, "batch_sampler", None), "batch_sampler", None)
     for part in (loader, inner):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)

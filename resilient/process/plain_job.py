@@ -144,7 +144,7 @@ class PlainJob:
             value = fabric.unwrap(wrapped)
             if isinstance(value, (DataLoader, PlainKeptLoader)):
                 if value is not wrapped and value.sampler in self._samplers:
-                    value.sampler.seed = value.sampler.seed or fabric.global_seed()  # type: ignore[attr-defined]
+                    value.sampler.seed = value.sampler.seed or fabric.global_seed()  # type: ignore[union-attr]
                 self._follow(value)
             is_prepared = type(value).__name__ == "AcceleratedOptimizer"
             objects[name] = value.optimizer if is_prepared else ddp.unwrap(value)

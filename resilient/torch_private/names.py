@@ -27,7 +27,7 @@ NEEDED: Names = {
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_reset _try_get_data",
     "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
     "_pin_memory_thread _pin_memory_thread_done_event _shutdown _worker_pids_set "
-    "_persistent_workers _worker_result_queue _workers _workers_status",
+    "_persistent_workers _pin_memory_loop _worker_result_queue _workers _workers_status",
     "multiprocessing.connection:Connection": "_recv",
     "multiprocessing/queues": "_reader",
     # ddp.py

@@ -181,6 +181,7 @@ NO_PATCHES = {
     *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
     *("steps.py: self._context.step", "steps.py: context.step"),
     "internals.py: _listeners[id(owner)]",
+    "batch_hooks.py: self._epochs.shown_step",
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",
     # This notices a call that is refused. It leaves an object with a patch alone.
@@ -192,7 +193,7 @@ def test_all_patches_go_through_one_function() -> None:
     """Otherwise they would remove the patches of other libraries."""
     paths = {*sources("resilient"), *sources("launcher")} - {ROOT / "resilient" / "patches.py"}
     found = {f"{path.name}: {its}" for path in paths for its in possible_patches(nodes_of(path))}
-    assert not found - NO_PATCHES, "use resilient.patches.patch"
+    assert found <= NO_PATCHES, f"use resilient.patches.patch for {found - NO_PATCHES}"
 
 
 @pytest.mark.parametrize(

@@ -121,6 +121,12 @@ def test_any_iterable_continues_within_at_the_end_of_and_between_epochs(name):
     assert training.ways[2:] == [Way.START if "hidden" in name else 0] * 3
 
 
+def test_a_generator_without_a_seed_continues_as_in_the_first_call():
+    seeds = itertools.chain([0], itertools.count())
+    training = KeptTraining(lambda: OwnGenerator(sampled(), random.Random(next(seeds))), train)
+    assert training.plain(2) == training.until(2, 2) + training.until(1) + training.until(2)
+
+
 class Counted(IterableDataset):
     """Has a state, which lacks the buffer of `num_buffered` samples."""
 

@@ -158,6 +158,27 @@ def test_a_batch_that_is_given_back_comes_again_with_the_same_numbers():
     loader.close()
 
 
+@pytest.mark.parametrize("differs", [False, True])
+def test_a_line_names_random_numbers_that_differ_from_those_of_torch(differs, capfd):
+    loader = make_loader(Noisy(), 2)
+    loader.would_read_ahead = True
+    for _ in steps_of(loader, 2):
+        torch.rand(int(differs))
+    assert capfd.readouterr().err.count("shares a generator with the training") == differs
+    loader = make_loader(Noisy(), 2, num_workers=1, persistent_workers=True)
+    list(islice(loader, 4 - differs))
+    loader.end_epoch()
+    loader.close()
+    assert capfd.readouterr().err.count("read beyond an early end") == differs
+
+
+def test_another_collate_fn_is_never_ignored():
+    loader = make_loader(range(4), 2)
+    loader.collate_fn = list
+    with pytest.raises(ConfigError, match="another collate_fn"):
+        list(loader)
+
+
 def test_the_ranks_of_a_replica_get_the_same_numbers_from_their_data_workers():
     batches = []
     for seed in range(2):
