@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from resilient.data.journal import END, ReadError
 from resilient.data.kept import KeptLoader, StandIn
 from resilient.data.loader import FrameworkLoader, LoaderContext
+from resilient.data.reader import END, ReadError
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
 from resilient.state.objects.values import dump, load
@@ -68,9 +68,9 @@ class KeptFrameworkLoader(KeptLoader):
         self.seek()
         if self._is_looping:
             return
-        self._journal.adopt(self._journal.open())
+        self._reader.adopt(self._reader.open())
         self._is_looping, self._began_s = True, time.monotonic()
-        self._journal.held = [self._read()] if self.looks_ahead else []
+        self._reader.held = [self._read()] if self.looks_ahead else []
         while self._num_given < self._num_to_skip and self._take() is not END:
             self._hooks.progress()
             self._hooks.check_interrupted()
@@ -97,12 +97,12 @@ class KeptFrameworkLoader(KeptLoader):
         self._name_long_pass()
 
     def _take(self) -> Any:
-        journal = self._journal
-        batch = newest = journal.for_loop(journal.held[0] if journal.held else self._read())
+        reader = self._reader
+        batch = newest = reader.for_loop(reader.held[0] if reader.held else self._read())
         if isinstance(batch, ReadError):
             self._blame(batch.error)
-        elif journal.held:
-            newest = journal.held[0] = self._read()
+        elif reader.held:
+            newest = reader.held[0] = self._read()
         self.is_at_end = newest is END
         self._num_given += batch is not END
         return batch
@@ -126,9 +126,9 @@ class KeptFrameworkLoader(KeptLoader):
     def seek(self, *, with_end: bool = True) -> None:
         if self._way is None:
             return
-        self._journal.held = [END] if self.looks_ahead else []
+        self._reader.held = [END] if self.looks_ahead else []
         super().seek(with_end=with_end)
-        self._is_looping, self.is_at_end = True, self._journal.passes[-1].has_ended
+        self._is_looping, self.is_at_end = True, self._reader.passes[-1].has_ended
         self._num_given -= self.looks_ahead and not self.is_at_end
 
     # ------------------------------------------------------------ checkpoints of the framework
@@ -136,8 +136,8 @@ class KeptFrameworkLoader(KeptLoader):
     def skip_to(self, num_steps: int) -> None:
         """Forget all earlier passes, and leave out this number of steps of the current epoch."""
         self._num_to_skip, self._compared_epoch = num_steps * self._accumulate, -1
-        if self._journal is not None:
-            self._journal.forget()
+        if self._reader is not None:
+            self._reader.forget()
 
     def load_first_state(self, state: Any) -> None:
         """Load a state into the loader, now and in each later call of the train function."""

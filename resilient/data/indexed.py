@@ -395,7 +395,9 @@ class Indexed:
             position.epoch, shuffler.is_even, self._loading.is_batched, trains,
         )  # fmt: skip
 
-    def _draw_first(self, epoch: int, dealer: Dealer, is_alone: bool) -> tuple[list[Any], DrawStart]:
+    def _draw_first(
+        self, epoch: int, dealer: Dealer, is_alone: bool
+    ) -> tuple[list[Any], DrawStart]:
         """Return the order of a new pass, and what is needed to repeat it."""
         shuffler, trains = self._shuffler, self._hooks.protected
         for part in shuffler.parts:
@@ -684,7 +686,9 @@ class Indexed:
         if self._unsummed is None:
             if newest.workers is None:
                 drawn = newest.generators.without(after := self._generators.read())
-                self.shares_generator |= any(map(all, zip(drawn.without(self._left), self._left, strict=True)))
+                self.shares_generator |= any(
+                    map(all, zip(drawn.without(self._left), self._left, strict=True))
+                )
                 self._left = after.without(newest.generators)
                 newest = newest._replace(generators=Generators() if self.division.exact else drawn)
             with suppress(Exception):  # a batch can be anything

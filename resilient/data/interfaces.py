@@ -173,7 +173,7 @@ class Hooks(Protocol):
 
     @property
     def way(self) -> int:
-        """The first `journal.Way` to the restored position that no rank has found to be wrong."""
+        """The first `reader.Way` to the restored position that no rank has found to be wrong."""
 
     def read_again(self, way: int, why: str) -> None:
         """End this call of the train function on all ranks, and give the next one this `way`.

@@ -1,7 +1,7 @@
 """The loader of `job.loader(loader)`, which keeps the script's own data pipeline as it is.
 
 Each rank reads its own iterable at the moments at which the script would. Nothing is divided, read
-ahead, seeded, padded or weighted. So the job must keep its number of ranks. journal.py finds the
+ahead, seeded, padded or weighted. So the job must keep its number of ranks. reader.py finds the
 position after a fault.
 
 The last step of an epoch is announced if the loader has the same length on all ranks. The ranks
@@ -29,8 +29,8 @@ from torch.utils.data import (
 
 from resilient.data import libraries
 from resilient.data.contents import describe_samples
-from resilient.data.journal import END, Journal, Opened, OtherBatches, ReadError, Reads, Way
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
+from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
@@ -172,7 +172,7 @@ class KeptLoader(StandIn, Replicated):
         self.step_due, self.is_at_end, self.first_world_size = True, False, context.replica[1]
         self._context, self._hooks, self._name = context, context.hooks, ""
         self._accumulate, self._state_every = accumulate, state_every
-        self._journal: Journal = None  # type: ignore[assignment]  # until `begin_training`
+        self._reader: LoaderReader = None  # type: ignore[assignment]  # until `begin_training`
         self._way: Way | None = None  # until the position in the epoch is found
         self._num_done = self._num_given = 0  # batches before the newest step, and with it
         self._before_step = Reads()
@@ -210,7 +210,7 @@ class KeptLoader(StandIn, Replicated):
         if not self._hooks.protected:
             return self._evaluation(iterator_of(self.iterable, 0))
         # Torch draws a seed in this call, and not at the first batch.
-        opened = [] if self.num_done or self._is_looping else [self._journal.open()]
+        opened = [] if self.num_done or self._is_looping else [self._reader.open()]
         return map(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
 
     def _evaluation(self, batches: Iterator[Any]) -> Iterator[Any]:
@@ -218,46 +218,46 @@ class KeptLoader(StandIn, Replicated):
         while self._hooks.ask() and (batch := next(batches, END)) is not END:
             yield batch
 
-    def _batches(self, opened: list[Opened]) -> Iterator[Any]:
-        hooks, journal = self._hooks, self._journal
+    def _batches(self, opened: list[NewPass]) -> Iterator[Any]:
+        hooks, reader = self._hooks, self._reader
         if (self._is_looping and self.num_done) or not hooks.begin_pass():
             if (batch := self._peek(opened)) is not END:
                 yield batch
             raise ConfigError(READ_TWICE)
         self.seek()
         if not self._num_given:
-            journal.adopt(opened.pop() if opened else journal.open())
+            reader.adopt(opened.pop() if opened else reader.open())
             self._began_s = time.monotonic()
-        elif self._was_dropped and journal.iterator is not self.iterable:
+        elif self._was_dropped and reader.iterator is not self.iterable:
             raise ConfigError(READ_TWICE)
-        log, self._is_looping = journal.passes[-1], True
+        log, self._is_looping = reader.passes[-1], True
         try:
             while self._ask():
                 yield from self._step()
                 if log.has_ended and self._ahead is None:
                     break
         except GeneratorExit:
-            if log is journal.passes[-1]:  # else the script has kept the iterator of a look
+            if log is reader.passes[-1]:  # else the script has kept the iterator of a look
                 hooks.abandon_pass()
                 self._was_dropped = bool(self.num_done) and not hooks.is_after_batches
             raise
         finally:
-            self._is_looping &= log is not journal.passes[-1]
+            self._is_looping &= log is not reader.passes[-1]
         hooks.end_pass()
 
-    def _peek(self, opened: list[Opened]) -> Any:
+    def _peek(self, opened: list[NewPass]) -> Any:
         """Return the first batch of a new pass, on which the script does not train."""
-        journal = self._journal
-        if self._way is not None or (self._num_given and journal.iterator is not None):
+        reader = self._reader
+        if self._way is not None or (self._num_given and reader.iterator is not None):
             batches = iterator_of(self.iterable, self._hooks.epoch)
-            for _ in range(journal.passes[-1].num_early):
+            for _ in range(reader.passes[-1].num_early):
                 with suppress(Exception):  # the batch belongs to a skipped step
                     next(batches)
             return next(batches, END)
-        journal.adopt(opened.pop() if opened else journal.open())
-        batch = journal.for_loop(journal.read())
-        journal.passes[-1].used = Reads()
-        journal.drop()
+        reader.adopt(opened.pop() if opened else reader.open())
+        batch = reader.for_loop(reader.read())
+        reader.passes[-1].used = Reads()
+        reader.drop()
         return batch
 
     def _ask(self) -> bool:
@@ -276,18 +276,18 @@ class KeptLoader(StandIn, Replicated):
         self._keep()
         generators = RandomState()
         before = generators.read()
-        if (batch := self._journal.read()) is not END:
+        if (batch := self._reader.read()) is not END:
             self._ahead, self.is_at_end = (batch, generators.read().without(before)), False
             generators.write(before)
             self._hooks.withdraw_end()
 
     def _step(self) -> Iterator[Any]:
         """Yield the batches of one step, and the errors of the loader."""
-        hooks, journal, log = self._hooks, self._journal, self._journal.passes[-1]
-        journal.add_up()
+        hooks, reader, log = self._hooks, self._reader, self._reader.passes[-1]
+        reader.add_up()
         before, index, size = log.reads, 0, self._accumulate
         while index < size:
-            data = journal.for_loop(self._read())
+            data = reader.for_loop(self._read())
             if data is END:
                 self.is_at_end = True
                 return
@@ -299,7 +299,7 @@ class KeptLoader(StandIn, Replicated):
                     size = len(batch.microbatches)
                 hooks.begin_microbatch(batch, index)
                 index += 1
-                self._num_given, self.step_due = journal.num_read, index == size
+                self._num_given, self.step_due = reader.num_read, index == size
             yield data
 
     def _read(self) -> Any:
@@ -307,15 +307,15 @@ class KeptLoader(StandIn, Replicated):
             (data, generators), self._ahead = self._ahead, None
             RandomState().write(generators)
             return data
-        began_ns, data = time.perf_counter_ns(), self._journal.read()
+        began_ns, data = time.perf_counter_ns(), self._reader.read()
         self._hooks.loaded(began_ns, self._batch_size or 1)
         return data
 
     def _begin_step(self, before: Reads) -> GlobalBatch:
         """Begin the step whose first batch was just read. All of its batches have the weight 1."""
-        journal = self._journal
+        reader = self._reader
         self._before_step, self._num_done = before, self._num_given
-        num_left = (journal.passes[-1].length or 0) - journal.num_read + 1
+        num_left = (reader.passes[-1].length or 0) - reader.num_read + 1
         is_last = 0 < num_left <= self._accumulate
         self.is_at_end = is_last and self._is_even
         size = num_left if is_last else self._accumulate
@@ -331,7 +331,7 @@ class KeptLoader(StandIn, Replicated):
 
     @property
     def _parts(self) -> list[Any]:
-        return list(self._journal.variables.parts.values())
+        return list(self._reader.variables.parts.values())
 
     def _gather(self, *words: int) -> list[list[int]]:
         return gather_words(words, None) if self._hooks.has_peers else [list(words)]
@@ -346,11 +346,11 @@ class KeptLoader(StandIn, Replicated):
         Raises:
             ConfigError: a stream gives all ranks the same share.
         """
-        log, step = self._journal.passes[-1], self._hooks.step
+        log, step = self._reader.passes[-1], self._hooks.step
         is_due = self._compared_epoch != log.epoch or self._num_shared < NUM_SHARED
         if not is_due or step in (log.step, self._compared_step) or self._hooks.is_after_batches:
             return
-        self._journal.add_up()
+        self._reader.add_up()
         found = self._gather(log.length or 0, log.first or 0, log.reads.total)
         lengths, firsts, totals = zip(*found, strict=True)
         if self._compared_epoch < 0 and not any(firsts):
@@ -381,11 +381,11 @@ class KeptLoader(StandIn, Replicated):
         self._say(line)
 
     def _name_long_pass(self) -> None:
-        journal = self._journal
-        if self._has_warned or journal.has_state:
+        reader = self._reader
+        if self._has_warned or reader.has_state:
             return
-        if journal.why_no_state or time.monotonic() - self._began_s > LONG_PASS_S:
-            self._has_warned, why = True, journal.why_no_state or "it has none"
+        if reader.why_no_state or time.monotonic() - self._began_s > LONG_PASS_S:
+            self._has_warned, why = True, reader.why_no_state or "it has none"
             self._say(
                 f"a recovery would read all batches of this epoch again, because the job cannot "
                 f"keep a state of {self._name} ({why}). To avoid this, give it a small "
@@ -396,8 +396,8 @@ class KeptLoader(StandIn, Replicated):
 
     def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
         writes = self._hooks.writes
-        writes.has_journal = True
-        writes.is_busy = lambda: self._journal is not None and self._journal.is_busy()
+        writes.is_kept = True
+        writes.is_busy = lambda: self._reader is not None and self._reader.is_busy()
         writes.begin(name, self.iterable, protected)
 
     def begin_training(self, name: str, *, is_over: bool = False) -> None:
@@ -410,7 +410,7 @@ class KeptLoader(StandIn, Replicated):
             ConfigError: the position is lost, or belongs to other options.
         """
         hooks, iterable, self._name = self._hooks, self.iterable, name
-        journal = self._journal = Journal(
+        reader = self._reader = LoaderReader(
             iterable, lambda epoch: iterator_of(iterable, epoch), hooks, self._accumulate,
             self._state_every,
         )  # fmt: skip
@@ -419,14 +419,14 @@ class KeptLoader(StandIn, Replicated):
         place = self._context.rank, self._context.world_size
         libraries.check_sets(name, self._parts, *place, self._is_divided)
         if hooks.step and self._saved_identity:
-            self._restore_journal()
-        if (trained := journal.trained) is not None:
-            way, log = journal.possible(hooks.way), journal.passes[trained]
+            self._restore_log()
+        if (trained := reader.trained) is not None:
+            way, log = reader.possible(hooks.way), reader.passes[trained]
             if log.epoch == hooks.epoch:
                 self._way = way = min(way, Way.START)
                 self._num_given = log.num_used
             with self._attempt(way):
-                journal.repeat_epochs(way)
+                reader.repeat_epochs(way)
             if way is Way.NONE:
                 self._say(
                     f"{name} does not repeat its earlier epochs. Epoch {hooks.epoch} begins with "
@@ -434,13 +434,11 @@ class KeptLoader(StandIn, Replicated):
                 )
         hooks.call_before_records(self._keep)
 
-    def _restore_journal(self) -> None:
-        hooks, journal, data = self._hooks, self._journal, self._hooks.own_state
+    def _restore_log(self) -> None:
+        hooks, reader, data = self._hooks, self._reader, self._hooks.own_state
         if data:
-            journal.decode(data)
-        epochs = [
-            row[0] for row in self._gather(journal.passes[-1].epoch if journal.passes else -1)
-        ]
+            reader.decode(data)
+        epochs = [row[0] for row in self._gather(reader.passes[-1].epoch if reader.passes else -1)]
         newest = max(*epochs, self._compared_epoch)
         if changes := differences(self._saved_identity, self._identity()):
             if newest == hooks.epoch or self._context.note_changes is None:
@@ -449,7 +447,7 @@ class KeptLoader(StandIn, Replicated):
                     f"with these changes: {', '.join(changes)}. Use the old values. {self._WAY_ON}"
                 )
             self._context.note_changes([f"the loader's {change}" for change in changes])
-            journal.forget()
+            reader.forget()
         elif min(epochs) < 0 <= newest:
             if max(epochs) != self._compared_epoch:
                 raise ConfigError(
@@ -459,9 +457,9 @@ class KeptLoader(StandIn, Replicated):
             donor, rank = epochs.index(newest), self._context.rank
             (found,) = gather_distinct([data if rank == donor else b""], None)
             if libraries.has_barriers(self._parts):
-                journal.forget_state()
+                reader.forget_state()
             if not data:
-                journal.borrow(found[donor], array.array("I", self._firsts)[rank])
+                reader.borrow(found[donor], array.array("I", self._firsts)[rank])
                 say(
                     f"rank {rank} has lost its position in {self._name}, and reads as many batches "
                     f"as rank {donor}. It can verify only the first batch of the epoch"
@@ -471,8 +469,8 @@ class KeptLoader(StandIn, Replicated):
         """Find the position in the current epoch, unless this was done; see `repeat_pass`."""
         if (way := self._way) is not None:
             with self._attempt(way):
-                self._journal.repeat_pass(way, with_end=with_end)
-            self._hooks.writes.follows_journal = not self._journal.is_busy()
+                self._reader.repeat_pass(way, with_end=with_end)
+            self._hooks.writes.follows_reader = not self._reader.is_busy()
             self._way = None
 
     @contextmanager
@@ -482,7 +480,7 @@ class KeptLoader(StandIn, Replicated):
             yield
         except OtherBatches as other:
             line = f"{self._name} does not repeat its batches from {_FROM[way]}: {other}"
-            following = self._journal.possible(way + 1)
+            following = self._reader.possible(way + 1)
             if following is not Way.NONE or self._way is None:
                 self._hooks.read_again(following, line)
             raise ConfigError(
@@ -493,11 +491,11 @@ class KeptLoader(StandIn, Replicated):
     # ------------------------------------------------------------ the calls of the job
 
     def _keep(self) -> None:
-        """Put the journal into the small state."""
+        """Put the log into the small state."""
         if self._ahead is None and self._way is None:
             if self._num_given and not self._is_looping:
-                self._journal.end_batches()
-            self._hooks.own_state = self._journal.encode()
+                self._reader.end_batches()
+            self._hooks.own_state = self._reader.encode()
 
     def why_fixed(self) -> str:
         return (
@@ -506,11 +504,11 @@ class KeptLoader(StandIn, Replicated):
         )
 
     def release(self) -> None:
-        if self._journal is not None:
-            self._journal.close()
+        if self._reader is not None:
+            self._reader.close()
 
     def take_back(self) -> None:
-        self._journal.passes[-1].used = self._before_step
+        self._reader.passes[-1].used = self._before_step
         self._num_given, self.is_at_end = self._num_done, False
 
     def describe_batch(self, name: str) -> str:
@@ -518,9 +516,9 @@ class KeptLoader(StandIn, Replicated):
         return f"{batches} of {name} in epoch {self._hooks.epoch}"
 
     def _blame(self, error: Exception) -> None:
-        journal = self._journal
-        batch = self._describe(range(journal.num_read - 1, journal.num_read), failed_indices(error))
-        self._hooks.blame(error, batch, None if inspect.isgenerator(journal.iterator) else 0)
+        reader = self._reader
+        batch = self._describe(range(reader.num_read - 1, reader.num_read), failed_indices(error))
+        self._hooks.blame(error, batch, None if inspect.isgenerator(reader.iterator) else 0)
 
     def _describe(self, numbers: range, indices: list[Any]) -> str:
         """Name some batches. Only torch's own classes are known to repeat their indices."""
@@ -543,22 +541,22 @@ class KeptLoader(StandIn, Replicated):
                 f"lose: give each epoch a multiple of {self.update_size} batches"
             )
             self.update_size = 1
-        if self._journal is not None:
-            self._journal.end_epoch()
+        if self._reader is not None:
+            self._reader.end_epoch()
         self._hooks.writes.end_epoch()
         self._num_done = self._num_given = 0
         self.is_at_end = self._was_dropped = self._is_looping = False
         self._ahead = self._way = None
 
     def steps_until(self, num_epochs: int) -> int | None:
-        passes = self._journal.passes
+        passes = self._reader.passes
         if not passes or not (length := passes[-1].length):
             return None
         per_epoch = -(-length // self._accumulate)
         return (num_epochs - self._hooks.epoch) * per_epoch - self._num_given // self._accumulate
 
     def largest_batch(self, num_replicas: int | None = None) -> int:
-        if self._journal is None or self._batch_size is None:
+        if self._reader is None or self._batch_size is None:
             raise ConfigError("job.pipeline() needs a protected loader with a batch_size")
         return self._batch_size
 

@@ -325,8 +325,8 @@ class Writes(Fields):
         is_elsewhere: returns whether the loader itself restores this attribute of this part.
         draws_here: each read may draw from the generators, and so each record needs their states.
         is_stream: the data is read again after a fault, so its generators must not be restored.
-        has_journal: a journal restores the small values.
-        follows_journal: the journal has found the position. It may lack the end of the last step.
+        is_kept: its reader restores the small values.
+        follows_reader: the reader has found the position. It may lack the end of the last step.
         shows_protected: the pipeline has a protected object, which any step may change.
     """
 
@@ -336,7 +336,7 @@ class Writes(Fields):
         self.missing: set[str] = set()
         self.is_busy: Callable[[], bool] = bool
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
-        self.draws_here = self.is_stream = self.has_journal = self.follows_journal = False
+        self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
         self._changes: Values = {}
         self.is_reading = False
         self.begin("", None, {})
@@ -430,7 +430,7 @@ class Writes(Fields):
         return self._changes.keys() - _copied_in(self._changes).keys()
 
     def _notice_draws(self) -> None:
-        for key, data in () if self.has_journal else self.watch.generators().items():
+        for key, data in () if self.is_kept else self.watch.generators().items():
             self._note(key, b"", data)
 
     def _note(self, key: str, hashed: bytes, data: bytes = b"") -> None:
@@ -447,7 +447,7 @@ class Writes(Fields):
         data = data or _copy_of(value)
         if data and data == first_data:
             return
-        was_large = key in self._first_marks and not first_data and not self.has_journal
+        was_large = key in self._first_marks and not first_data and not self.is_kept
         if data and not was_large and not (self.is_stream and is_generator(value)):
             self._changes[key] = (_How.FILLED if value is first else _How.ASSIGNED) + data
         elif data or not self._is_as_at_first(key):
@@ -455,7 +455,7 @@ class Writes(Fields):
 
     def _is_with_loader(self, key: str, value: Any) -> bool:
         """Return whether the loader restores this variable itself."""
-        is_drawn = is_generator(value) and self.has_journal
+        is_drawn = is_generator(value) and self.is_kept
         return is_drawn or self.is_elsewhere(*self.watch.place_of(key))
 
     def _is_as_at_first(self, key: str) -> bool:
@@ -533,13 +533,13 @@ class Writes(Fields):
         other = {key for key, data in wanted.items() if now.get(key) != data or len(data) == 1}
         self.missing = set()
         if large & other:
-            named = large & other if self.has_journal else other
+            named = large & other if self.is_kept else other
             self.missing = {"" if wanted[key][:1] == _How.CACHE else key for key in named}
-        elif not self.has_journal:
+        elif not self.is_kept:
             self._write_copies(
                 copied, (other & copied.keys()) | (_copied_in(now).keys() - wanted.keys())
             )
-        elif self.follows_journal:
+        elif self.follows_reader:
             self._write_copies(copied, other & copied.keys())
 
     def _write_copies(self, copied: Values, keys: set[str]) -> None:

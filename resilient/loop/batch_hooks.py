@@ -14,10 +14,10 @@ from contextlib import suppress
 
 import torch
 
-from resilient.data.journal import Way
 from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
+from resilient.data.reader import Way
 from resilient.data.splitting import is_stream
 from resilient.data.variables import Writes
 from resilient.devices.device import chain

@@ -118,7 +118,7 @@ class Rereading(Struct, frozen=True, tag=True):
     """The request to read the kept loaders from further back. This is no fault.
 
     Attributes:
-        way: the first `journal.Way` that the next generation may try.
+        way: the first `reader.Way` that the next generation may try.
     """
 
     step: int

@@ -126,6 +126,7 @@ def private_attributes_of_torch() -> set[str]:
 
 UNCHECKED_NAMES = {
     "_current_frames",  # Python documents it
+    "_StatefulMultiProcessingDataLoaderIter",  # it belongs to torchdata, which is optional
     "_Function",  # a type variable of our own
     *("_scheduler", "_num_steps"),  # the attributes of our own `_Repeated`
     "_set_storage_data_ptr_access_error_msg",  # it improves a message in builds for GPUs
@@ -182,6 +183,7 @@ NO_PATCHES = {
     *("steps.py: self._context.step", "steps.py: context.step"),
     "internals.py: _listeners[id(owner)]",
     "batch_hooks.py: self._epochs.shown_step",
+    *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",
     # This notices a call that is refused. It leaves an object with a patch alone.

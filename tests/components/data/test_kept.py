@@ -17,7 +17,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from resilient.data import kept
 from resilient.data.contents import BatchChecksum
-from resilient.data.journal import Way
+from resilient.data.reader import Way
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
@@ -209,7 +209,7 @@ class Growing:
         return (self.width + torch.rand(()) for _ in range(300))
 
 
-def test_a_journal_stays_small_if_each_step_draws_and_assigns():
+def test_a_reader_stays_small_if_each_step_draws_and_assigns():
     def widen(loader: Any, batch: Any) -> list[Any]:
         loader.width += 1
         return train(loader, batch)
@@ -220,7 +220,7 @@ def test_a_journal_stays_small_if_each_step_draws_and_assigns():
     assert found + training.until(1) + training.until(2) == training.plain(2)
 
 
-def test_a_journal_stays_small_over_many_epochs():
+def test_a_reader_stays_small_over_many_epochs():
     training = KeptTraining(LOADERS["a random order"], train)
     found = training.until(60, 230)
     assert len(training.hooks.own_state) < 100_000

@@ -6,7 +6,7 @@ the first time. A failed attempt may leave any state in the loader, so each call
 function makes only one.
 
 A loader has inputs that the training changes, too: the global generators, and its variables (see
-variables.py). So the journal of a pass has the value of each input that something else has changed
+variables.py). So the log of a pass has the value of each input that something else has changed
 between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
 batches in between may rightly differ, and only the first and the newest batch are compared.
 
@@ -14,7 +14,7 @@ An iterator cannot leave out a batch. So the batches of a skipped step are read,
 with their errors. The batch before them is their substitute, which a recovery produces again, too.
 If they begin a pass, its first read goes on to the batch after them. These reads are *early*.
 
-The journal is a part of the small state of its rank. Nothing here is a collective.
+The log is a part of the small state of its rank. Nothing here is a collective.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ class Reads(NamedTuple):
 
 
 class PassLog(msgspec.Struct, array_like=True):
-    """The journal of one iterator of the loader.
+    """The log of one iterator of the loader.
 
     Attributes:
         step: the number of steps before it.
@@ -158,8 +158,8 @@ class _Bookmark(NamedTuple):
     own_generators: Values
 
 
-class Opened(NamedTuple):
-    """A new iterator, with its journal, and the generators before and after its creation."""
+class NewPass(NamedTuple):
+    """A new iterator, with its log, and the generators before and after its creation."""
 
     iterator: Any
     log: PassLog
@@ -171,7 +171,7 @@ class Opened(NamedTuple):
 _Encoded = tuple[bytes, PassLog, _Bookmark | None, Values, Values, Values]
 
 
-class Journal:
+class LoaderReader:
     """The only reader of a protected loader in one call of the train function.
 
     Attributes:
@@ -206,7 +206,7 @@ class Journal:
         self._num_workers = max(1, workers) if type(workers) is int else 1
         self._random, self._left = RandomState(), Generators()
         self._scalars: dict[tuple[str, str], Any] | None = None  # None: a thread changes them
-        self._opened: Opened | None = None  # until its first read
+        self._opened: NewPass | None = None  # until its first read
         self._unsummed: list[BatchChecksum] = []
         self._early: deque[Any] = deque()  # a skipped batch has left only its checksum
         self._substitute: Any = END
@@ -244,15 +244,15 @@ class Journal:
 
     # ------------------------------------------------------------ the first time
 
-    def open(self) -> Opened:
+    def open(self) -> NewPass:
         """Create an iterator. It becomes the newest pass with `adopt`."""
         log = PassLog(self._hooks.epoch, self._hooks.step, self.variables.read())
         before, threads = self._random.read(), frozenset(threading.enumerate())
         with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             iterator = self._begin(log.epoch)
-        return Opened(iterator, log, before, self._random.read(), threads)
+        return NewPass(iterator, log, before, self._random.read(), threads)
 
-    def adopt(self, opened: Opened) -> None:
+    def adopt(self, opened: NewPass) -> None:
         self.add_up()
         if self._early and self.passes[-1].num_used:
             say(
@@ -334,7 +334,7 @@ class Journal:
             for place, value in self._scalars.items() - before.items():
                 self.passes[-1].note(".".join(place), self.num_read, encoded(value))
 
-    def _end_opening(self, opened: Opened) -> None:
+    def _end_opening(self, opened: NewPass) -> None:
         """Ask for the length, which the script may never do. So it must have no effect."""
         self._opened = None
         self._watch_scalars(opened.old_threads)
@@ -489,7 +489,7 @@ class Journal:
                 self._earlier = msgspec.msgpack.encode(self.passes[:-1])
 
     def encode(self) -> bytes:
-        """Return the journal, or b"" before the first pass."""
+        """Return the log, or b"" before the first pass."""
         if not self.passes:
             return b""
         self._notice_writes()
@@ -501,7 +501,7 @@ class Journal:
         """Take a result of `encode`.
 
         Raises:
-            CheckpointCorrupt: the bytes are no journal.
+            CheckpointCorrupt: the bytes are no log.
         """
         try:
             found = msgspec.msgpack.decode(data, type=_Encoded)
@@ -518,14 +518,14 @@ class Journal:
         self._encode_earlier()
 
     def forget(self) -> None:
-        """Begin a new journal between two epochs, because other batches follow."""
+        """Begin a new log between two epochs, because other batches follow."""
         self.passes, self._bookmark, self._seeds = [], None, self.variables.first_generators()
 
     def forget_state(self) -> None:
         self._bookmark = None
 
     def borrow(self, data: bytes, first: int) -> None:
-        """Take the journal of another rank, with this rank's first checksum of the newest pass."""
+        """Take the log of another rank, with this rank's first checksum of the newest pass."""
         seeds = self._seeds
         self.decode(data)
         self._seeds, self._bookmark, trained = seeds, None, self.trained
