@@ -10,6 +10,7 @@ import mmap
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import PurePath
 from types import FunctionType, MethodType, SimpleNamespace
@@ -71,17 +72,23 @@ def checksum_of(data: Any) -> int:
 class BatchChecksum:
     """The checksum of a batch as it is now. Its creation does not wait for a GPU.
 
-    If the batch has tensors or arrays, only these count. Its other values may rightly differ when
-    it is read again, such as a time or the path of a temporary file.
+    Some values may rightly differ when a batch is read again. So the directory of a file does not
+    count. Neither does a single number beside an array, because it may be a time.
     """
 
     def __init__(self, batch: Any) -> None:
         leaves = list(_deep_leaves(batch, _MAX_DEPTH))
-        arrays = [leaf for leaf in leaves if hasattr(leaf, "tobytes")]
-        tensors = [_some_elements(leaf) for leaf in leaves if isinstance(leaf, Tensor)]
-        self._of_others = checksum_of(tuple(arrays if arrays or tensors else leaves))
-        self._copies = [tensor.to("cpu", non_blocking=True, copy=True) for tensor in tensors]
-        devices = {tensor.device for tensor in tensors if not tensor.is_cpu}
+        data = [leaf for leaf in leaves if type(leaf) not in (int, float, bool, type(None))]
+        has_arrays = any(isinstance(leaf, (Tensor, numpy.ndarray, list)) for leaf in data)
+        self._copies, sums, devices = [], [], set()
+        for leaf in data if has_arrays else leaves:
+            with suppress(Exception):  # a batch can have anything, such as a tensor without values
+                if not isinstance(leaf, Tensor):
+                    sums.append(checksum_of(_without_directories(leaf)))
+                    continue
+                self._copies.append(_some_elements(leaf).to("cpu", non_blocking=True, copy=True))
+                devices |= set() if leaf.is_cpu else {leaf.device}
+        self._of_others = checksum_of(sums) if any(sums) else 0
         self._events = [torch.accelerator.current_stream(one).record_event() for one in devices]
 
     @property
@@ -97,19 +104,35 @@ class BatchChecksum:
         return self._of_others ^ checksum_of(tuple(self._copies))
 
 
-def _deep_leaves(data: Any, depth: int) -> Iterator[Any]:
-    """Yield the leaves, and those of the attributes of plain objects among them."""
-    for leaf in leaves_of(data):
-        is_array = isinstance(leaf, Tensor) or hasattr(leaf, "tobytes")
-        if depth and not is_array and is_plain_object(leaf):
-            yield from _deep_leaves(attributes_of(leaf), depth - 1)
-        else:
-            yield leaf
+def _deep_leaves(data: Any, depth: int, outer: tuple[int, ...] = ()) -> Iterator[Any]:
+    """Yield the leaves, and those of the attributes of plain objects among them.
+
+    Args:
+        outer: the ids of the objects around the data, to which it may refer.
+    """
+    is_flat = isinstance(data, (list, tuple)) and ATOMS.issuperset(map(type, data))
+    if is_flat or isinstance(data, Tensor) or hasattr(type(data), "tobytes"):
+        yield list(data) if is_flat else data
+    elif isinstance(data, (Mapping, list, tuple)):
+        for item in data.values() if isinstance(data, Mapping) else data:
+            if item is not data and id(item) not in outer:
+                yield from _deep_leaves(item, depth, (*outer, id(data)))
+    elif not is_plain_object(data):
+        yield data
+    elif depth:
+        yield from _deep_leaves(attributes_of(data), depth - 1, (*outer, id(data)))
+
+
+def _without_directories(leaf: Any) -> Any:
+    if type(leaf) is list and leaf and type(leaf[0]) is str:
+        return list(map(_without_directories, leaf))
+    is_path = type(leaf) is str and leaf.startswith("/") and " " not in leaf
+    return leaf.rpartition("/")[2] if is_path else leaf
 
 
 def _some_elements(tensor: Tensor) -> Tensor:
     """Return evenly spaced elements, in the order of the memory, which usually needs no copy."""
-    tensor = local_tensor(tensor.detach())
+    tensor = local_tensor(tensor.int_repr() if tensor.is_quantized else tensor.detach())
     if tensor.is_nested or tensor.layout is not torch.strided:
         tensor = (tensor.coalesce() if tensor.is_sparse else tensor).values()
     if not tensor.is_contiguous():

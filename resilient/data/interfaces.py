@@ -179,6 +179,9 @@ class Hooks(Protocol):
         """End this call of the train function on all ranks, and give the next one this `way`.
         Return only if there can be no further call."""
 
+    def refuse(self, line: str) -> None:
+        """Raise ConfigError, and again in each later call, because the script may catch it."""
+
     def show_step(self, step: int | None) -> None:
         """Let `job.step` have this earlier value while a batch is read again, until None."""
 

@@ -430,7 +430,8 @@ class KeptLoader(StandIn, Replicated):
             if way is Way.NONE:
                 self._say(
                     f"{name} does not repeat its earlier epochs. Epoch {hooks.epoch} begins with "
-                    "its first batch, but it may have another order than without the interruption"
+                    "its first batch, but it may have another order than without the interruption. "
+                    "If the loader hides a position that outlasts an epoch, it repeats samples"
                 )
         hooks.call_before_records(self._keep)
 
@@ -438,15 +439,19 @@ class KeptLoader(StandIn, Replicated):
         hooks, reader, data = self._hooks, self._reader, self._hooks.own_state
         if data:
             reader.decode(data)
-        epochs = [row[0] for row in self._gather(reader.passes[-1].epoch if reader.passes else -1)]
+        epoch = reader.passes[-1].epoch if reader.passes else -1
+        rows = self._gather(epoch, reader.pass_of_state, reader.goes_on)
+        epochs, passes_of_states, go_on = zip(*rows, strict=True)
+        if len(set(passes_of_states)) > 1:  # a new iterator may have a barrier
+            reader.forget_state()
         newest = max(*epochs, self._compared_epoch)
         if changes := differences(self._saved_identity, self._identity()):
-            if newest == hooks.epoch or self._context.note_changes is None:
+            if newest == hooks.epoch or any(go_on) or self._context.note_changes is None:
                 raise ConfigError(
                     f"{self._name} divides the data itself, so it cannot continue within an epoch "
                     f"with these changes: {', '.join(changes)}. Use the old values. {self._WAY_ON}"
                 )
-            self._context.note_changes([f"the loader's {change}" for change in changes])
+            self._context.note_changes([f"{self._name} begins again, because its {changes[0]}"])
             reader.forget()
         elif min(epochs) < 0 <= newest:
             if max(epochs) != self._compared_epoch:
@@ -456,8 +461,6 @@ class KeptLoader(StandIn, Replicated):
                 )
             donor, rank = epochs.index(newest), self._context.rank
             (found,) = gather_distinct([data if rank == donor else b""], None)
-            if libraries.has_barriers(self._parts):
-                reader.forget_state()
             if not data:
                 reader.borrow(found[donor], array.array("I", self._firsts)[rank])
                 say(
@@ -481,12 +484,18 @@ class KeptLoader(StandIn, Replicated):
         except OtherBatches as other:
             line = f"{self._name} does not repeat its batches from {_FROM[way]}: {other}"
             following = self._reader.possible(way + 1)
-            if following is not Way.NONE or self._way is None:
+            if following is not Way.NONE or (self._way is None and not self._reader.goes_on):
                 self._hooks.read_again(following, line)
             raise ConfigError(
                 f"{line}. Samples would be skipped or repeated. Give each shuffle and each "
                 f"augmentation a seed, and keep the data as it was. {self._WAY_ON}"
             ) from other
+        if self._reader.is_unproven:
+            self._say(
+                f"the position in {self._name} is verified only by its newest batches, because the "
+                "steps change a random number generator or a value that it uses. If this decides "
+                "which samples come next, give the loader a generator or a state of its own"
+            )
 
     # ------------------------------------------------------------ the calls of the job
 

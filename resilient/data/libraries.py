@@ -125,11 +125,6 @@ def check_sets(name: str, parts: Parts, rank: int, world_size: int, is_divided: 
         require(LITDATA_NAMES)
 
 
-def has_barriers(parts: Parts) -> bool:
-    """Return whether the ranks must find their positions in the same way."""
-    return bool(_among(parts, _MOSAIC_SET))
-
-
 def properties_of(part: Any) -> tuple[str, ...]:
     """Return the names of the variables that are not in the `__dict__` of a part."""
     return ("next_epoch",) if isinstance(part, _class(_MOSAIC_SET)) else ()

@@ -16,7 +16,6 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
@@ -105,11 +104,22 @@ class PassIterator(Iterator[Any]):
     """The batches of one pass. Unlike a generator, it notices the requests after its end."""
 
     def __init__(self, batches: Iterator[Any], hooks: Hooks) -> None:
-        self._batches, self._hooks = batches, hooks
+        self._batches, self._hooks, self._has_failed = batches, hooks, False
 
     def __next__(self) -> Any:
-        with suppress(StopIteration):
+        if self._has_failed:  # the rest of the epoch would be missing
+            self._has_failed = False
+            self._hooks.refuse(
+                "the script reads on after an error that has ended the pass over its loader: catch "
+                "the error in the data set, or pass your own DataLoader with rebuild=False"
+            )
+        try:
             return next(self._batches)
+        except StopIteration:
+            pass
+        except Exception:
+            self._has_failed = True
+            raise
         self._hooks.ask_after_end()
         raise StopIteration
 

@@ -8,7 +8,8 @@ function makes only one.
 A loader has inputs that the training changes, too: the global generators, and its variables (see
 variables.py). So the log of a pass has the value of each input that something else has changed
 between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
-batches in between may rightly differ, and only the first and the newest batch are compared.
+batches in between may rightly differ, so only the first and the newest batches must be equal. One
+line says so, because this is no proof.
 
 An iterator cannot leave out a batch. So the batches of a skipped step are read, and are dropped
 with their errors. The batch before them is their substitute, which a recovery produces again, too.
@@ -24,7 +25,7 @@ import threading
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any, NamedTuple
 
 import msgspec
@@ -58,7 +59,7 @@ NUM_VERIFIED = 8
 A single batch can be equal by chance."""
 
 _OPENING = -1  # the index of the call of `iter`
-_MAX_CHANGES, _MAX_CHANGED_BYTES = 64, 64 << 10  # of one input in one pass
+_MAX_CHANGES, _MAX_CHANGED_BYTES = 64, 96 << 10  # of one input in one pass
 _MAX_EARLIER_BYTES = 64 << 10
 _CLOSE_WAIT_S = 1.0
 
@@ -87,14 +88,19 @@ class ReadError(NamedTuple):
 
 
 class Reads(NamedTuple):
-    """The number of reads in a pass, the sum of their checksums, and the newest checksum."""
+    """The number of reads in a pass, the sum of their checksums, and the newest of these."""
 
     num: int = 0
     total: int = 0
-    newest: int = 0
+    recent: tuple[int, ...] = (0,)
+
+    @property
+    def newest(self) -> int:
+        return self.recent[-1]
 
     def plus(self, checksum: int) -> Reads:
-        return Reads(self.num + 1, self.total + mix(self.num, checksum) & (2**63 - 1), checksum)
+        total = (self.total + mix(self.num, checksum)) % 2**63
+        return Reads(self.num + 1, total, (*self.recent, checksum)[-NUM_VERIFIED:])
 
 
 class PassLog(msgspec.Struct, array_like=True):
@@ -178,6 +184,7 @@ class LoaderReader:
         passes: all passes of the training so far.
         iterator: of the newest pass. None: it is over, or was not found again yet.
         why_no_state: the reason why the newest state of the loader cannot be used, or "".
+        is_unproven: the newest batches were repeated, but not all of those before them.
         held: empty, or the result of the newest read if the loop gets each batch one read late.
             A recovery then produces it again.
 
@@ -217,6 +224,8 @@ class LoaderReader:
         self._before_epoch: Values = {}  # the variables
         self._after_batches: Values = {}
         self._seeds = self.variables.first_generators()
+        self._own: Values = {}  # what the reads of borrowed passes have changed on this rank
+        self.is_unproven = self._is_borrowed = False
 
     @property
     def num_read(self) -> int:
@@ -237,6 +246,18 @@ class LoaderReader:
             and (self._scalars is None or self.variables.is_busy)
             and not self._hooks.is_after_batches
         )
+
+    @property
+    def pass_of_state(self) -> int:
+        """The number of the pass in which the saved state was taken, or -1."""
+        return -1 if self._bookmark is None else self._bookmark.number
+
+    @property
+    def goes_on(self) -> bool:
+        """Whether there is a sign that an epoch continues the samples of the last one."""
+        log = self.passes[-1] if self.passes else None
+        was_left = log is not None and not log.has_ended and log.reads.num != log.length
+        return self.variables.has_iterator or (was_left and self._bookmark is not None)
 
     @property
     def has_state(self) -> bool:
@@ -339,7 +360,7 @@ class LoaderReader:
         self._opened = None
         self._watch_scalars(opened.old_threads)
         variables = self.variables.read()
-        with self._set_apart(), self._hooks.writes.reading(is_batch=False), suppress(Exception):
+        with self._asking(), self._hooks.writes.reading(is_batch=False), suppress(Exception):
             opened.log.length = len(self._loader)
         if self._scalars is not None:
             self.variables.write(variables)
@@ -355,7 +376,7 @@ class LoaderReader:
             return None
         self._next_state = index + self._state_every
         try:
-            with self._set_apart(), self._hooks.writes.reading(is_batch=False):
+            with self._asking(), self._hooks.writes.reading(is_batch=False):
                 state = libraries.read_state(self._loader, self._parts, self.iterator, index)
             data = zlib.compress(dump(state, "its state"), 1)
         except Exception as error:  # the script does not need this state
@@ -404,6 +425,10 @@ class LoaderReader:
         if held or closers:
             (thread := threading.Thread(target=close_all, daemon=True)).start()
             thread.join(_CLOSE_WAIT_S)
+
+    def _asking(self) -> AbstractContextManager[None]:
+        """Undo the draws of a question to the loader, unless its thread may draw meanwhile."""
+        return nullcontext() if self.is_busy() else self._set_apart()
 
     @contextmanager
     def _set_apart(self) -> Iterator[None]:
@@ -526,7 +551,7 @@ class LoaderReader:
 
     def borrow(self, data: bytes, first: int) -> None:
         """Take the log of another rank, with this rank's first checksum of the newest pass."""
-        seeds = self._seeds
+        seeds, self._is_borrowed = self._seeds, True
         self.decode(data)
         self._seeds, self._bookmark, trained = seeds, None, self.trained
         self.passes = [
@@ -565,6 +590,8 @@ class LoaderReader:
             if number >= first and log.epoch < self._hooks.epoch:
                 self._repeat(number, way, log.reads.num + log.has_ended)
                 self.drop()
+        if self._is_borrowed:
+            self._before_epoch = self._after_batches = self._before_epoch | self._own
         self.variables.write(self._before_epoch)
 
     def repeat_pass(self, way: Way, *, with_end: bool) -> None:
@@ -623,10 +650,18 @@ class LoaderReader:
             if not index and log.first not in (None, reads.newest):
                 raise OtherBatches(f"epoch {log.epoch} begins with another batch")
         self._apply(changes[stop])
-        if is_newest and log.is_borrowed:
+        if log.is_borrowed:
+            self._own |= dict(self.variables.read().items() - (log.variables or {}).items())
+        if is_newest:
+            self._compare(log, reads, is_complete=is_complete)
+
+    def _compare(self, log: PassLog, reads: Reads, *, is_complete: bool) -> None:
+        """Raise OtherBatches if the repeated reads of the newest pass were other ones."""
+        if log.is_borrowed:
             log.reads, log.is_borrowed = reads, False
-        is_same = reads == log.reads if is_complete else reads.newest == log.reads.newest
-        if is_newest and not is_same:
+            self._encode_earlier()
+        self.is_unproven = reads != log.reads
+        if self.is_unproven and (is_complete or reads.recent != log.reads.recent):
             raise OtherBatches(f"epoch {log.epoch} has other batches before batch {reads.num}")
 
     def _take_again(self, log: PassLog, index: int) -> Any:
@@ -652,6 +687,7 @@ class LoaderReader:
                 if index == _OPENING or index >= start or key not in Generators._fields:
                     changes[index if index >= start else _OPENING][key] = value
         if log.variables is not None:
+            log.variables |= self._own if log.is_borrowed else {}
             self.variables.write(log.variables)
         self._hooks.show_step(log.step)
         self._apply(changes[_OPENING])

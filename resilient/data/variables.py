@@ -52,11 +52,13 @@ class Variables:
 
     Attributes:
         parts: by their paths.
+        has_iterator: one of them is or has an iterator, which may go on from epoch to epoch.
     """
 
     def __init__(self, loader: Any) -> None:
         self.parts = parts_in(loader)
-        values = (value for part in self.parts.values() for value in _attributes(part).values())
+        values = [value for part in self.parts.values() for value in _attributes(part).values()]
+        self.has_iterator = any(issubclass(type(value), Iterator) for value in [loader, *values])
         # A thread that is at work already may change any variable at any time.
         self.is_busy = any(isinstance(value, (threading.Thread, queue.Queue)) for value in values)
         self._owners = {} if self.is_busy else self.parts
@@ -79,7 +81,7 @@ class Variables:
         for path, part in self._owners.items():
             for name, value in _with_properties(part).items():
                 if (is_wanted or _is_small)(value):
-                    with suppress(ConfigError):
+                    with suppress(ConfigError, RuntimeError):
                         found[f"{path}.{name}"] = encoded(value)
         return found
 

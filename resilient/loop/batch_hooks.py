@@ -125,6 +125,10 @@ class BatchHooks:
             line = f"on rank {self._generation_context.rank}, {why}. The job now {then}"
             self._steps.leave_with(Rereading(self.step, int(way), line))
 
+    def refuse(self, line: str) -> None:
+        self._steps.check()  # a fault may have caused the error
+        self._steps.leave_with(ConfigError(line))
+
     def show_step(self, step: int | None) -> None:
         self._epochs.shown_step = step
 

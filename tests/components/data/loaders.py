@@ -9,7 +9,7 @@ from resilient.data.kept import KeptLoader
 from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
 from resilient.data.variables import Writes
-from resilient.errors import Interrupted
+from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.protocol.anomalies import StepSpans, next_run
 from resilient.state.small.rng import RandomState, set_seed
@@ -67,6 +67,9 @@ class Hooks:
 
     def keep_size(self, why: str) -> None:
         self.may_resize, self.why_fixed = False, self.why_fixed or why
+
+    def refuse(self, line: str) -> None:
+        raise ConfigError(line)
 
     def read_again(self, way: int, why: str) -> None:
         self.way = way

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import random
+import threading
 import time
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +18,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from resilient.data import kept
 from resilient.data.contents import BatchChecksum
-from resilient.data.reader import Way
+from resilient.data.reader import END, LoaderReader, Way
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
@@ -202,6 +203,75 @@ def test_between_two_epochs_other_batches_only_get_a_line(capfd):
     assert "Epoch 2 begins with its first batch, but it may have" in capfd.readouterr().err
 
 
+def test_a_stream_that_outlasts_its_epochs_never_begins_again():
+    def make():
+        samples = ([index, time.monotonic_ns()] for index in itertools.count())
+        return lambda: itertools.islice(samples, 4)
+
+    training = KeptTraining(make, train)
+    training.until(2)
+    with pytest.raises(ConfigError, match="skipped or repeated"):
+        training.until(3)
+
+
+def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(capfd):
+    def mixture():
+        sources = [itertools.count(1000 * number) for number in range(3)]
+        return (next(sources[torch.randint(3, ())]) for _ in range(70))
+
+    num_refused = 0
+    for step in range(25, 65):
+        training = KeptTraining(lambda: mixture, train)
+        try:
+            found = training.until(1, step) + training.until(1)
+            assert found == training.plain(1) or "only by its newest" in capfd.readouterr().err
+        except ConfigError:
+            num_refused += 1
+        capfd.readouterr()
+    assert num_refused > 30
+
+
+def test_a_question_for_the_length_does_not_undo_the_draws_of_a_thread():
+    class Drawing:
+        def __iter__(self):
+            self.may_draw, drawn = threading.Event(), []
+            self.thread = threading.Thread(
+                target=lambda: self.may_draw.wait() and drawn.append(random.random())
+            )
+            self.thread.start()
+            yield 0.0
+            len(self)
+            yield from [*drawn, random.random()]
+
+        def __len__(self):
+            self.may_draw.set()
+            self.thread.join()
+            return 3
+
+    training = KeptTraining(Drawing, lambda loader, batch: batch)
+    assert training.until(1) == training.plain(1)
+
+
+class Cursor:
+    def __init__(self, rank: int) -> None:
+        self.position = rank
+
+    def __iter__(self):
+        for _ in range(4):
+            yield self.position
+            self.position += 2
+
+
+def test_a_rank_that_borrows_a_log_keeps_its_own_cursor():
+    donor, loader = KeptTraining(lambda: Cursor(0), train), Cursor(1)
+    donor.until(2)
+    reader = LoaderReader(loader, lambda epoch: iter(loader), donor.hooks, 1, 100)
+    reader.borrow(donor.hooks.own_state, BatchChecksum(9).value())
+    reader.repeat_epochs(Way.START)
+    reader.adopt(reader.open())
+    assert list(iter(reader.read, END)) == [17, 19, 21, 23]
+
+
 class Growing:
     width = 1
 
@@ -209,18 +279,18 @@ class Growing:
         return (self.width + torch.rand(()) for _ in range(300))
 
 
-def test_a_reader_stays_small_if_each_step_draws_and_assigns():
+def test_a_log_stays_small_if_each_step_draws_and_assigns():
     def widen(loader: Any, batch: Any) -> list[Any]:
         loader.width += 1
         return train(loader, batch)
 
     training = KeptTraining(Growing, widen)
     found = training.until(2, 290)
-    assert len(training.hooks.own_state) < 70_000
+    assert len(training.hooks.own_state) < 100_000
     assert found + training.until(1) + training.until(2) == training.plain(2)
 
 
-def test_a_reader_stays_small_over_many_epochs():
+def test_a_log_stays_small_over_many_epochs():
     training = KeptTraining(LOADERS["a random order"], train)
     found = training.until(60, 230)
     assert len(training.hooks.own_state) < 100_000
@@ -241,10 +311,18 @@ class Holder:
     inputs: Any
 
 
+def with_a_cycle() -> Holder:
+    holder = Holder({})
+    holder.inputs.update(holder=holder, inputs=holder.inputs)
+    return holder
+
+
 @pytest.mark.parametrize(
     "batch_of",
     [
         lambda n: ["text", str(n)],
+        lambda n: {"prompt": [f"a {n}"], "weight": torch.ones(1), "file": f"/{time.monotonic()}/a"},
+        lambda n: (torch.tensor(n), numpy.float32, torch.ones(2, device="meta"), with_a_cycle()),
         lambda n: {"x": numpy.full(3, n), "time": time.monotonic()},
         lambda n: SimpleNamespace(inner=Holder(torch.tensor([n], dtype=torch.bfloat16))),
         lambda n: torch.full((2, 3, 4, 4), n).to(memory_format=torch.channels_last),

@@ -172,6 +172,14 @@ def test_a_line_names_random_numbers_that_differ_from_those_of_torch(differs, ca
     assert capfd.readouterr().err.count("read beyond an early end") == differs
 
 
+def test_a_caught_error_never_looks_like_the_end_of_the_epoch():
+    batches = iter(make_loader([None, 1], 1))
+    with pytest.raises(TypeError):
+        next(batches)
+    with pytest.raises(ConfigError, match="reads on after an error"):
+        next(batches)
+
+
 def test_another_collate_fn_is_never_ignored():
     loader = make_loader(range(4), 2)
     loader.collate_fn = list

@@ -257,9 +257,15 @@ def test_a_hash_shows_the_content_and_not_the_identity(make):
     assert first == again != other
 
 
-def evaluating(form: str, data: Any) -> Training:
+@pytest.fixture
+def held_out():
+    """A list for loaders. In a cycle of references, they would keep their data workers."""
+    yield (loaders := [])
+    loaders.clear()
+
+
+def evaluating(held_out: list[Any], form: str, data: Any) -> Training:
     """Return a training that evaluates on one loader in epoch 1, and otherwise on another one."""
-    held_out: list[Any] = []
 
     def create() -> None:
         held_out[:] = (DataLoader(data, 4, **PERSISTENT) for _ in range(2))
@@ -280,8 +286,8 @@ def evaluating(form: str, data: Any) -> Training:
 
 
 @pytest.mark.parametrize("form", ["plain", "kept", "built"])
-def test_persistent_workers_of_an_evaluation_draw_their_seed_once(form, capfd):
-    evaluating(form, range(4)).assert_exact(capfd, (2, 4, 8))
+def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form, capfd):
+    evaluating(held_out, form, range(4)).assert_exact(capfd, (2, 4, 8))
 
 
 @pytest.mark.parametrize(
@@ -292,6 +298,6 @@ def test_persistent_workers_of_an_evaluation_draw_their_seed_once(form, capfd):
         ("late", "the loop has created a DataLoader with persistent_workers=True"),
     ],
 )
-def test_persistent_workers_that_cannot_continue_are_named(form, line, capfd):
-    evaluating(form, Data()).with_faults((8,))
+def test_persistent_workers_that_cannot_continue_are_named(held_out, form, line, capfd):
+    evaluating(held_out, form, Data()).with_faults((8,))
     assert capfd.readouterr().err.count(line) == 1

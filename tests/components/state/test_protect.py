@@ -1046,8 +1046,8 @@ def test_the_records_of_a_predecessor():
     ("objects", "words"),
     [
         (lambda m, o: {"model": m, "cursor": object()}, ["cursor", "state_dict()"]),
-        (lambda m, o: {"model": m, "data": StatefulItems(0, 0)}, ["data=", "job.loader()"]),
-        (lambda m, o: {"model": m, "data": make_source("stateful-0", 0, 0)}, ["job.loader()"]),
+        (lambda m, o: {"model": m, "data": StatefulItems(0, 0)}, ["data=", "job.loader(data)"]),
+        (lambda m, o: {"model": m, "data": make_source("stateful-0", 0, 0)}, ["job.loader(data)"]),
         (lambda m, o: {"model": m, "lr": 0.1}, ["lr", "float"]),
         (lambda m, o: {"model": nn.LazyLinear(3)}, ["model.weight", "run one batch"]),
         (lambda m, o: {"model": m, "o": Duck(m)}, ["o=", "without torch's step hooks"]),

@@ -160,7 +160,8 @@ def test_the_last_lines_of_a_failed_job(launch: Launcher, name: str) -> None:
     assert re.search(r"FAILED (after|at) ", what), run.stderr
     assert re.sub(r":\d+\)|\d+ s\b", _hide, what).endswith(failure.what), what
     assert place.startswith("  on node "), place
-    assert re.search(rf"script\.py:\d+ in {failure.place}$" if failure.place else "", place), place
+    ending = rf"script\.py:\d+ in {failure.place}(, with the samples .* of loader in epoch 0)?$"
+    assert re.search(ending if failure.place else "", place), place
     assert remedy.startswith("  what to do: ") and failure.remedy in remedy, remedy
     assert journal == f"resilient-run: journal: {run.logs / 'journal.jsonl'}"
     lines = [line.partition("]: ")[2] or line for line in run.stderr.splitlines()]
