@@ -31,6 +31,7 @@ from resilient.data import libraries
 from resilient.data.contents import describe_samples
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
+from resilient.data.splitting import takes
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
@@ -66,7 +67,7 @@ def is_own_loader(data: Any, has_arguments: bool) -> bool:
         return False
     if hasattr(type(data), "__iter__"):
         return isinstance(data, IterableDataset) or not isinstance(data, Dataset)
-    return _takes(data) or _takes(data, "epoch")
+    return takes(data) or takes(data, "epoch")
 
 
 def plain_sampler_of(loader: Any) -> Any:
@@ -97,14 +98,7 @@ def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:
     """Begin a pass over an iterable, or over the result of a function."""
     if hasattr(type(loader), "__iter__"):
         return iter(loader)
-    return iter(loader() if _takes(loader) else loader(epoch))
-
-
-def _takes(function: Any, *arguments: Any) -> bool:
-    with suppress(TypeError, ValueError):
-        inspect.signature(function).bind(*arguments)
-        return True
-    return False
+    return iter(loader() if takes(loader) else loader(epoch))
 
 
 class StandIn:
@@ -248,6 +242,12 @@ class KeptLoader(StandIn, Replicated):
     def _peek(self, opened: list[NewPass]) -> Any:
         """Return the first batch of a new pass, on which the script does not train."""
         reader = self._reader
+        if self._num_given and reader.iterator is self.iterable:  # the look takes its next batch
+            reader.add_up()
+            log = reader.passes[-1]
+            used, batch = log.used or log.reads, reader.read()
+            log.used = used if self._hooks.is_after_batches else None
+            return batch
         if self._way is not None or (self._num_given and reader.iterator is not None):
             batches = iterator_of(self.iterable, self._hooks.epoch)
             for _ in range(reader.passes[-1].num_early):
@@ -357,6 +357,12 @@ class KeptLoader(StandIn, Replicated):
             self._say(
                 f"the batches of {self._name} show no tensor, number or string, so a recovery "
                 "cannot verify its position: let them be tuples, dicts or dataclasses"
+            )
+        if self._is_even and len(set(lengths)) > 1:
+            self._say(
+                f"{self._name} has between {min(lengths)} and {max(lengths)} batches on the ranks. "
+                "Let all ranks leave the loop in the same step, because the job would hang in "
+                "join() of DDP"
             )
         self._compared_epoch, self._compared_step = log.epoch, step
         self._firsts, self._is_even = array.array("I", firsts).tobytes(), len(set(lengths)) == 1
@@ -488,7 +494,8 @@ class KeptLoader(StandIn, Replicated):
                 self._hooks.read_again(following, line)
             raise ConfigError(
                 f"{line}. Samples would be skipped or repeated. Give each shuffle and each "
-                f"augmentation a seed, and keep the data as it was. {self._WAY_ON}"
+                "augmentation a seed and a generator of its own, do not shuffle in place, and keep "
+                f"the data as it was. {self._WAY_ON}"
             ) from other
         if self._reader.is_unproven:
             self._say(
@@ -509,7 +516,7 @@ class KeptLoader(StandIn, Replicated):
     def why_fixed(self) -> str:
         return (
             "is the script's own pipeline, which divides the data itself. To allow other sizes, "
-            "pass rebuild=True to job.loader(), or pass the data set and a batch size"
+            f"pass {self._REBUILD} if it has a DataLoader, or pass the data set and a batch size"
         )
 
     def release(self) -> None:

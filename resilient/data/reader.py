@@ -26,6 +26,7 @@ import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from multiprocessing.util import Finalize
 from typing import Any, NamedTuple
 
 import msgspec
@@ -59,9 +60,9 @@ NUM_VERIFIED = 8
 A single batch can be equal by chance."""
 
 _OPENING = -1  # the index of the call of `iter`
-_MAX_CHANGES, _MAX_CHANGED_BYTES = 64, 96 << 10  # of one input in one pass
+_MAX_CHANGES, _MAX_CHANGED_BYTES = 4096, 96 << 10  # of one input in one pass
 _MAX_EARLIER_BYTES = 64 << 10
-_CLOSE_WAIT_S = 1.0
+_CLOSE_WAIT_S, _EXIT_WAIT_S = 1.0, 60.0
 
 
 class Way(enum.IntEnum):
@@ -347,13 +348,14 @@ class LoaderReader:
             self._left = self._left._replace(**_named(after.without(before)))
 
     def _notice_writes(self) -> None:
-        """Note what the script has assigned to the variables since the last read."""
+        """Note what the script has changed in the variables since the last read."""
         if self._scalars is None or self.iterator is None:
             return
         before, self._scalars = self._scalars, self.variables.scalars()
         if self._scalars != before:
             for place, value in self._scalars.items() - before.items():
-                self.passes[-1].note(".".join(place), self.num_read, encoded(value))
+                data = value if type(value) is bytes else encoded(value)
+                self.passes[-1].note(".".join(place), self.num_read, data)
 
     def _end_opening(self, opened: NewPass) -> None:
         """Ask for the length, which the script may never do. So it must have no effect."""
@@ -423,7 +425,10 @@ class LoaderReader:
             held.clear()
 
         if held or closers:
-            (thread := threading.Thread(target=close_all, daemon=True)).start()
+            thread = threading.Thread(target=close_all, daemon=True)
+            if closers:  # the library closes the same objects at the exit, which must come later
+                Finalize(None, thread.join, [_EXIT_WAIT_S], exitpriority=1000)
+            thread.start()
             thread.join(_CLOSE_WAIT_S)
 
     def _asking(self) -> AbstractContextManager[None]:

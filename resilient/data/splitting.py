@@ -10,9 +10,11 @@ from __future__ import annotations
 
 import copy
 import functools
+import inspect
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
@@ -38,6 +40,14 @@ _MAX_SEARCHED = 1000
 def is_stream(dataset: Any) -> bool:
     """Return whether the data can only be read forwards."""
     return isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__")
+
+
+def takes(function: Any, *arguments: Any) -> bool:
+    """Return whether a function can be called with these arguments."""
+    with suppress(TypeError, ValueError):
+        inspect.signature(function).bind(*arguments)
+        return True
+    return False
 
 
 class ShardBatch(NamedTuple):
@@ -87,7 +97,7 @@ class Splitter:
     def __init__(self, dataset: Any, options: dict[str, Any], kind: type[DataLoader]) -> None:
         self._is_function = callable(dataset) and not hasattr(dataset, "__iter__")
         is_iterable = hasattr(dataset, "__iter__") and not _is_iterator(dataset)
-        if not self._is_function and not is_iterable:
+        if not (self._is_function and takes(dataset, 0, 1, 0)) and not is_iterable:
             raise ConfigError(
                 f"job.loader() cannot read a {type(dataset).__name__} again after a fault: pass a "
                 "data set, or a function make(shard, num_shards, epoch) that returns the samples"

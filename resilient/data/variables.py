@@ -65,13 +65,15 @@ class Variables:
         self._first = self._encoded()
 
     def scalars(self) -> dict[tuple[str, str], Any]:
-        """Return the numbers and strings, by part and name. This is cheap enough for each batch."""
-        return {
-            (path, name): value
-            for path, part in self._owners.items()
-            for name, value in _with_properties(part).items()
-            if type(value) in _SCALARS
-        }
+        """Return the numbers, the strings and the encoded generators, by part and name."""
+        found, generators = {}, {}
+        for path, part in self._owners.items():
+            for name, value in _with_properties(part).items():
+                if type(value) in _SCALARS:
+                    found[path, name] = value
+                elif is_generator(value):  # many transforms may share one
+                    generators[id(value)] = (path, name), value
+        return found | {place: encoded(value) for place, value in generators.values()}
 
     def generators(self) -> Values:
         return self._encoded(is_generator)

@@ -338,7 +338,8 @@ class Epochs(Replicated):
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
                 "training continues with the right epoch after a fault: write `for epoch in "
                 "job.epochs(10):` instead of `for epoch in range(10):`. To train for a number of "
-                "steps, write job.epochs(max_steps=1000)"
+                "steps, write job.epochs(max_steps=1000). To look at a batch, do so before "
+                "job.protect()"
             )
         if self._steps.phase is StepPhase.LAST_STEP and self._steps.is_made:
             self._steps.end_batches()

@@ -128,6 +128,13 @@ def test_a_generator_without_a_seed_continues_as_in_the_first_call():
     assert training.plain(2) == training.until(2, 2) + training.until(1) + training.until(2)
 
 
+def test_the_steps_may_draw_from_a_generator_of_the_loader():
+    training = KeptTraining(
+        LOADERS["a generator of its own"], lambda loader, batch: (*batch, loader.depth.random())
+    )
+    assert training.plain(2) == training.until(2, 3) + training.until(1) + training.until(2)
+
+
 class Counted(IterableDataset):
     """Has a state, which lacks the buffer of `num_buffered` samples."""
 
@@ -286,7 +293,7 @@ def test_a_log_stays_small_if_each_step_draws_and_assigns():
 
     training = KeptTraining(Growing, widen)
     found = training.until(2, 290)
-    assert len(training.hooks.own_state) < 100_000
+    assert len(training.hooks.own_state) < 110_000
     assert found + training.until(1) + training.until(2) == training.plain(2)
 
 

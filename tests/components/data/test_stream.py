@@ -677,6 +677,7 @@ class OwnLoader(DataLoader):
         (Making("loader-0"), {"batch_size": 2}, "pass batch_size=None"),
         (Count(), {"batch_size": 4, "max_batch_size": 2}, "cannot be divided"),
         (OwnGenerator(), {}, "create its generators in __iter__"),
+        (lambda epoch: [], {}, "or a function make"),
         (OwnLoader(Count()), {}, "cannot rebuild this OwnLoader"),
         (give(1, 2), {"num_workers": 2}, "each data worker would read the whole"),
         (lambda *_: USED_UP, {}, "gives other samples each time"),

@@ -118,4 +118,5 @@ def kept_generator(job):
         for batch in itertools.islice(loader, 12 - loader.num_done):
             loss_of(model, batch).backward()
             update(optimizer)
+        next(iter(loader))
     return {"model": model, "optimizer": optimizer, "num_read": stats.num_read}

@@ -181,7 +181,7 @@ batches = Batches(job.rank)
 
 
 def test_own_loader(launch: Callable[..., Launch], tmp_path: Path) -> None:
-    script = write_program(tmp_path, "", BATCHES + recipe("Your own loader") + PRINT_RESULT)
+    script = write_program(tmp_path, "", BATCHES + recipe("No loader") + PRINT_RESULT)
     assert_fault_changes_nothing(launch, script, "kill:rank=1,step=15")
 
 

@@ -105,7 +105,7 @@ def train(job: resilient.Job, args: argparse.Namespace) -> None:
     stream = open_stream(args)
     if args.num_workers:
         stream = StatefulDataLoader(stream, BATCH_SIZE, num_workers=args.num_workers)
-    loader = job.loader(stream, BATCH_SIZE, state_every=4)
+    loader = job.loader(stream, BATCH_SIZE, rebuild=True, state_every=4)
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(args.epochs):
         for batch in loader:
