@@ -613,7 +613,7 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
         def make(shard, num_shards, epoch):
             yield from range(4)
             hang()  # this is only read ahead
-        loader = make_loader(make, 2, num_replicas=2, num_workers=1)
+        loader = make_loader(make, 2, num_replicas=2, num_workers=1, normalization="batch")
         next(iter(loader))
         """
     )
