@@ -1,4 +1,4 @@
-"""What differs between the loaders of libraries: their positions, and what they leave behind.
+"""The differences between the loaders of libraries: their positions, and what they leave behind.
 
 The checksums of a few batches verify a loaded state. So this module must prevent the damage that
 would show only later, such as in the next epoch. It corrects such a state, or does not use it.

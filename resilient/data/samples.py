@@ -58,7 +58,7 @@ class _Known:
 
 
 _known: dict[tuple[int, bool], _Known] = {}
-"""By the id of the data set, and by whether the checksums are whole."""
+"""The key is the id of the data set, and whether the checksums are whole."""
 
 
 def begin_generation() -> None:

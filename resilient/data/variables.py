@@ -317,7 +317,7 @@ def _copied_in(changes: Values) -> Values:
 
 
 class Writes(Fields):
-    """What the script has changed in the pipeline of a loader. This is a protected object.
+    """The changes of the script in the pipeline of a loader. This is a protected object.
 
     Before `begin`, it watches nothing.
 
