@@ -352,7 +352,13 @@ class HuggingFaceAdapter(TrainerCallback):
         self._num_epochs_begun += 1
         if self._num_epochs_begun <= self._job.num_epochs or self._state.is_over:
             return control
+        if self._continues and not self._loader.num_done:  # the restored step lacks this code
+            self._rewind()
         return self._begin_epoch(args, state, control)
+
+    def _rewind(self) -> None:
+        self._job.rewind()
+        self._follow_other_data()
 
     def run_epoch(self, *args: Any, **kwargs: Any) -> None:
         """Replaces `Trainer._run_epoch`."""
@@ -369,8 +375,8 @@ class HuggingFaceAdapter(TrainerCallback):
             _set_epoch(self._kept.iterable, epoch)
             self._kept.seek()
         if self._continues:
-            self._job.rewind()
-            self._follow_other_data()
+            if self._loader.num_done:
+                self._rewind()
             names = ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")
             self.log_save_evaluate(trainer._tr_loss, None, *[kwargs[name] for name in names])
             if trainer.control.should_training_stop or trainer.control.should_epoch_stop:

@@ -47,6 +47,13 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
     assert_same_state(run, reference(unbroken, "trainer", *arguments))
 
 
+def test_a_fault_between_two_epochs_keeps_what_the_next_one_begins_with(launch, unbroken):
+    arguments = "--clip", options(**BY_EPOCH)
+    run = finish(launch, "trainer", *arguments, *dies("1@begin"))
+    assert run.generations == 2, run.text()
+    assert_same_state(run, reference(unbroken, "trainer", *arguments))
+
+
 @pytest.mark.cpu_only
 def test_a_rank_that_is_behind_takes_part_in_the_log_of_its_step(launch):
     """Rank 0 commits the step alone. Rank 1 has counted no operations since the last log."""

@@ -106,6 +106,10 @@ class Dies(TrainerCallback):
         with open(ARGS.out / f"epochs-{os.environ['RANK']}.txt", "a") as file:
             print(state.epoch, file=file)
 
+    def on_step_begin(self, args, state, control, **_):
+        if state.epoch == 1:
+            self._die("begin")
+
 
 class LeavesOut(TrainerCallback):
     def on_pre_optimizer_step(self, args, state, control, model, **_):
@@ -126,6 +130,11 @@ if ARGS.leave_out:
 
 
 class Clips(TrainerCallback):
+    def on_epoch_begin(self, args, state, control, **_):
+        if ARGS.clip:
+            args.max_grad_norm *= 2
+            torch.rand(())
+
     def on_step_begin(self, args, state, control, **_):
         if ARGS.clip and state.global_step % 4 == 3:
             args.max_grad_norm *= 0.5
