@@ -160,7 +160,9 @@ def test_the_last_lines_of_a_failed_job(launch: Launcher, name: str) -> None:
     assert re.search(r"FAILED (after|at) ", what), run.stderr
     assert re.sub(r":\d+\)|\d+ s\b", _hide, what).endswith(failure.what), what
     assert place.startswith("  on node "), place
-    ending = rf"script\.py:\d+ in {failure.place}(, with the samples .* of loader in epoch 0)?$"
+    has_batch = name in ("managed", "on all ranks")
+    samples = r", with the samples \d+, \d+, \d+, \d+ of loader in epoch 0" * has_batch
+    ending = rf"script\.py:\d+ in {failure.place}{samples}$"
     assert re.search(ending if failure.place else "", place), place
     assert remedy.startswith("  what to do: ") and failure.remedy in remedy, remedy
     assert journal == f"resilient-run: journal: {run.logs / 'journal.jsonl'}"

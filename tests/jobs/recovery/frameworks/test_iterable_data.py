@@ -95,6 +95,14 @@ def test_each_sample_counts_once_also_on_fewer_ranks(launch, unbroken, name, dat
     assert_close(run, expected)
 
 
+@pytest.mark.parametrize("name", ["accelerate", "lightning"])
+def test_a_short_last_step_keeps_its_weights_on_fewer_ranks(launch, unbroken, name):
+    arguments = "--stream", *arguments_for(name, 4, 2)
+    run = finish(launch, name, *arguments, faults=["--replace=no", "--inject=kill:rank=0,step=7"])
+    assert (run.generations, run.world_size) == (2, 1), run.text()
+    assert_close(run, reference(unbroken, name, *arguments))
+
+
 @pytest.mark.parametrize("num_steps", [10, 26, 30], ids=["first epoch", "its end", "second epoch"])
 def test_the_trainer_continues_from_its_checkpoint_with_more_steps(launch, unbroken, num_steps):
     def arguments(max_steps: int) -> tuple[str, ...]:
