@@ -306,7 +306,7 @@ REPLACE = ("--inject=kill:rank=1,step=6", "--inject=raise:rank=2,step=16")
 @pytest.mark.parametrize(
     ("faults", "more"),
     [
-        slow(SHRINK, ("--num-workers", "2", "--max-batch-size=2")),
+        slow(REPLACE, ("--num-workers", "2", "--max-batch-size=2")),
         (SHRINK, ("--num-workers", "2", "--exact")),
         slow(SHRINK, ("--num-workers", "0", "--exact")),
         slow(REPLACE, ("--num-workers", "0")),
@@ -319,8 +319,8 @@ REPLACE = ("--inject=kill:rank=1,step=6", "--inject=raise:rank=2,step=16")
     ),
 )
 def test_augmentations_are_drawn_again_as_they_were(launch, unbroken_batches, faults, more):
-    """On fewer ranks, this holds if the local batches keep their size. It also needs data workers,
-    a stream or exact=True, because the numbers are otherwise those of each rank."""
+    """On fewer ranks, this needs a stream or exact=True. Otherwise the numbers are those of each
+    rank and of its data workers, as under torchrun."""
     arguments = map_style("--augment", *more)
     run = launch(*faults, script=SCRIPT, arguments=arguments).wait()
     assert run.code == 0 and run.generations == 3, run.text()
