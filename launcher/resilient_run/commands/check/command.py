@@ -151,8 +151,7 @@ class Checkup:
         stop_step = steps[len(steps) // 2 | 1]  # odd, and so seldom the beginning of an epoch
         stopped = msgspec.structs.replace(self._trial, stop_step=stop_step)
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
-        self._options.fixed_size |= reference.headings[0].is_fixed
-        if not self._options.fixed_size:
+        if not (self._options.fixed_size or reference.headings[0].is_fixed):
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
         if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
             names = ", ".join(sorted(lost))
@@ -196,8 +195,9 @@ class Checkup:
         yield f"a stop by a signal, or at another step than {stop_step}"
         yield "a new start with changed settings, data or code"
         size = self._num_ranks
-        if self._options.fixed_size:
-            yield f"fewer ranks (--fixed-size), more than {size} ranks, or several nodes"
+        if self._options.fixed_size or reference.headings[0].is_fixed:
+            why = "--fixed-size" if self._options.fixed_size else "the job keeps its size"
+            yield f"fewer ranks ({why}), more than {size} ranks, or several nodes"
         else:
             yield f"other world sizes than {size} and {size - 1}, or several nodes"
 
