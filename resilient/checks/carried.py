@@ -24,7 +24,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from types import FrameType, FunctionType, GeneratorType, ModuleType, SimpleNamespace
+from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from numpy import ndarray
@@ -34,6 +34,7 @@ from resilient.checks.loop_source import (
     LiveVariables,
     Loop,
     Names,
+    indexed_writes,
     loops_around,
     may_be_lost,
     only_logged,
@@ -43,16 +44,16 @@ from resilient.checks.loop_source import (
     updated_in,
     written_parts,
 )
+from resilient.data.variables import Writes
 from resilient.imports import is_script_module
 from resilient.protocol.check_records import LOST_TENSORS
 from resilient.state.objects.marks import MAX_COMPARED, glance_at, has_tensors, ids_in, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
-from resilient.state.objects.walk import attributes_of, variables_of
+from resilient.state.objects.walk import attributes_of, is_of_runtime, variables_of
 from resilient.torch_private.tensors import version_of
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace)
-_OF_LOADERS = ("__iter__", "_batches", "_on_device")  # the generators of `JobLoader`
 
 _FOR_VALUES = "Keep it in a resilient.State, and pass that to job.protect()"
 _FOR_OBJECTS = "Pass it to job.protect()"
@@ -126,6 +127,21 @@ class CarriedVariables:
         used = live.in_bodies.get(loop, frozenset()) - logged
         if is_asking and (advice := restarting(loop, used)):
             self._counters.add(f"{place}: {advice}")
+        if is_asking:
+            self._note_writes_into_data(loop, values, place)
+
+    def _note_writes_into_data(self, loop: Loop, values: dict[str, Any], place: str) -> None:
+        """Note code such as `loader.dataset.labels[index] = label` in a step. A large list or array
+        is hashed only now and then, so a killed rank would take this change with it."""
+        watches = (value for value in self._protected if isinstance(value, Writes))
+        unmarked = {number for writes in watches for number in writes.unmarked_ids()}
+        for name, *path in indexed_writes(loop):
+            value = values.get(name)
+            for key in path:  # a kept loader has the attributes of its iterable
+                parts = attributes_of(value)
+                value = (attributes_of(parts.get("iterable")) | parts).get(key)
+            if id(value) in unmarked and name not in self._carried:
+                self._carried[".".join([name, *path])] = place, _FOR_OBJECTS
 
     def _follow_calls(
         self, node: ast.AST, values: dict[str, Any], lasting: set[str], place: str
@@ -207,7 +223,7 @@ class CarriedVariables:
         if is_generator(value) or hasattr(kind, "metric_state"):  # the latter is of torchmetrics
             return True
         if hasattr(kind, "__next__"):
-            is_of_loader = kind is GeneratorType and value.gi_code.co_name in _OF_LOADERS
+            is_of_loader = is_of_runtime(kind)
             return not is_of_loader and bool(re.search(rf"next\({name}\b", ast.unparse(loop)))
         if issubclass(kind, nn.Module):
             own = [its for its in module_parts(value) if id(its) not in self._ids]

@@ -238,6 +238,13 @@ def written_parts(name: str, loop: ast.AST) -> Iterator[Any]:
             yield keys[-1] if keys[1:] else None
 
 
+def indexed_writes(loop: ast.AST) -> Iterator[list[str]]:
+    """Yield the names before the brackets in each piece of code such as `a.b.c[index] = x`."""
+    for node in ast.walk(loop):
+        if isinstance(node, ast.Subscript) and type(node.ctx) is ast.Store:
+            yield ast.unparse(node.value).split(".")
+
+
 def updated_in(node: ast.AST, tested: frozenset[str] = frozenset()) -> Iterator[str]:
     """Yield the source of each place whose next value depends on its last one.
 

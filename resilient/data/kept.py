@@ -171,11 +171,12 @@ class KeptLoader(StandIn, Replicated):
         self._num_done = self._num_given = 0  # batches before the newest step, and with it
         self._before_step = Reads()
         self._is_looping = self._was_dropped = False
+        self._is_last = False  # the newest step ends the pass, at least on this rank
         self._ahead: tuple[Any, Generators] | None = None  # a batch beyond the announced length
         self._saved_identity: Mapping[str, Any] = {}
         self._is_divided = (num_replicas or context.replica[1]) > 1
         # These four values are equal on all ranks; see `_compare_ranks`.
-        self._compared_epoch, self._firsts, self._is_even = -1, b"", True
+        self._compared_epoch, self._firsts, self._is_even = -1, b"", context.world_size == 1
         self._num_shared = 0 if self._is_divided else NUM_SHARED
         self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
         self.iterable = iterable
@@ -186,7 +187,7 @@ class KeptLoader(StandIn, Replicated):
 
     @property
     def is_last_batch(self) -> bool:
-        return self.is_at_end and self.step_due
+        return (self.is_at_end or self._is_last) and self.step_due
 
     @property
     def batch_weight(self) -> float:
@@ -205,7 +206,7 @@ class KeptLoader(StandIn, Replicated):
             return self._evaluation(iterator_of(self.iterable, 0))
         # Torch draws a seed in this call, and not at the first batch.
         opened = [] if self.num_done or self._is_looping else [self._reader.open()]
-        return map(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
+        return _KeptPass(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
 
     def _evaluation(self, batches: Iterator[Any]) -> Iterator[Any]:
         self._hooks.begin_pass()
@@ -316,7 +317,7 @@ class KeptLoader(StandIn, Replicated):
         reader = self._reader
         self._before_step, self._num_done = before, self._num_given
         num_left = (reader.passes[-1].length or 0) - reader.num_read + 1
-        is_last = 0 < num_left <= self._accumulate
+        is_last = self._is_last = 0 < num_left <= self._accumulate
         self.is_at_end = is_last and self._is_even
         size = num_left if is_last else self._accumulate
         microbatches = tuple(Microbatch(index, index, index + 1) for index in range(size))
@@ -358,10 +359,10 @@ class KeptLoader(StandIn, Replicated):
                 f"the batches of {self._name} show no tensor, number or string, so a recovery "
                 "cannot verify its position: let them be tuples, dicts or dataclasses"
             )
-        if self._is_even and len(set(lengths)) > 1:
+        if (self._is_even or self._compared_epoch < 0) and len(set(lengths)) > 1:
             self._say(
                 f"{self._name} has between {min(lengths)} and {max(lengths)} batches on the ranks. "
-                "Let all ranks leave the loop in the same step, because the job would hang in "
+                "Let all ranks leave the loop in the same step, because a rank cannot wait in "
                 "join() of DDP"
             )
         self._compared_epoch, self._compared_step = log.epoch, step
@@ -402,7 +403,7 @@ class KeptLoader(StandIn, Replicated):
 
     def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
         writes = self._hooks.writes
-        writes.is_kept = True
+        writes.is_kept, writes.names_reads = True, not self._context.rank
         writes.is_busy = lambda: self._reader is not None and self._reader.is_busy()
         writes.begin(name, self.iterable, protected)
 
@@ -433,6 +434,11 @@ class KeptLoader(StandIn, Replicated):
                 self._num_given = log.num_used
             with self._attempt(way):
                 reader.repeat_epochs(way)
+            if way is Way.STATE:
+                self._say(
+                    f"{name} continues from its own state_dict(), if this repeats its newest "
+                    "batches. What the state leaves out, and these do not show, begins again"
+                )
             if way is Way.NONE:
                 self._say(
                     f"{name} does not repeat its earlier epochs. Epoch {hooks.epoch} begins with "
@@ -561,7 +567,7 @@ class KeptLoader(StandIn, Replicated):
             self._reader.end_epoch()
         self._hooks.writes.end_epoch()
         self._num_done = self._num_given = 0
-        self.is_at_end = self._was_dropped = self._is_looping = False
+        self.is_at_end = self._is_last = self._was_dropped = self._is_looping = False
         self._ahead = self._way = None
 
     def steps_until(self, num_epochs: int) -> int | None:
@@ -604,6 +610,32 @@ class KeptLoader(StandIn, Replicated):
         self._compared_epoch, self._firsts = state["compared_epoch"], state["firsts"]
         self._is_even = state["is_even"]
         self._num_shared = max(self._num_shared, state["num_shared"])
+
+
+class KeptIterator(KeptLoader):
+    """A kept generator, which the script may also read with `next`."""
+
+    _pass: Iterator[Any] | None = None
+
+    def __next__(self) -> Any:
+        self._pass = self._pass or iter(self)
+        try:
+            return next(self._pass)
+        except StopIteration:  # a later loop may continue an epoch that `max_steps` has ended
+            self._pass = None
+            raise
+
+    def end_epoch(self) -> None:
+        self._pass = None
+        super().end_epoch()
+
+    def release(self) -> None:
+        self._pass = None
+        super().release()
+
+
+class _KeptPass(map):  # type: ignore[type-arg]
+    """The iterator of a kept loader. It has no frame, so no traceback keeps its pass open."""
 
 
 AnyLoader = JobLoader | KeptLoader

@@ -21,12 +21,14 @@ The log is a part of the small state of its rank. Nothing here is a collective.
 from __future__ import annotations
 
 import enum
+import gc
 import threading
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from multiprocessing.util import Finalize
+from types import FrameType, GeneratorType
 from typing import Any, NamedTuple
 
 import msgspec
@@ -227,6 +229,7 @@ class LoaderReader:
         self._seeds = self.variables.first_generators()
         self._own: Values = {}  # what the reads of borrowed passes have changed on this rank
         self.is_unproven = self._is_borrowed = False
+        self._mark: list[int] = []  # of a generator, after its newest read
 
     @property
     def num_read(self) -> int:
@@ -332,6 +335,8 @@ class LoaderReader:
             raise
         except Exception as error:
             return ReadError(error)
+        finally:
+            self._mark = _mark_of_generator(self._loader)
 
     def _notice_draws(self, index: int, before: Generators) -> None:
         """Note the generators from which a read has drawn, unless it found them as it left them."""
@@ -349,6 +354,8 @@ class LoaderReader:
 
     def _notice_writes(self) -> None:
         """Note what the script has changed in the variables since the last read."""
+        if self._mark and self._mark != _mark_of_generator(self._loader):
+            self._hooks.writes.name_direct_read()
         if self._scalars is None or self.iterator is None:
             return
         before, self._scalars = self._scalars, self.variables.scalars()
@@ -569,8 +576,7 @@ class LoaderReader:
 
     def possible(self, way: int) -> Way:
         """Return this way, or else the next one that exists and is not the same as another one."""
-        # A generator or another iterator of Python goes on where the last pass has left it.
-        goes_on = isinstance(self._loader, Iterator) and not hasattr(self._loader, "__dict__")
+        goes_on = is_builtin_iterator(self._loader)
         if way == Way.STATE and self._bookmark is not None:
             return Way.STATE
         if way <= Way.PASS and self.passes[0].epoch < self.passes[-1].epoch and not goes_on:
@@ -715,10 +721,28 @@ class LoaderReader:
                 self.variables.assign(key, value)
 
 
+def is_builtin_iterator(loader: Any) -> bool:
+    """Return whether each pass goes on where the last one has ended, as with a generator."""
+    return isinstance(loader, Iterator) and not hasattr(loader, "__dict__")
+
+
 def _checksum(batch: Any) -> BatchChecksum:
     if isinstance(batch, BatchChecksum):
         return batch
     return BatchChecksum(None if isinstance(batch, ReadError) else batch)
+
+
+def _mark_of_generator(generator: Any) -> list[int]:
+    """Return a value that changes with its variables. Unlike `f_locals`, it keeps none alive."""
+    if type(generator) not in (GeneratorType, FrameType):
+        return []
+    mark = _mark_of_generator(getattr(generator, "gi_yieldfrom", None))
+    for value in gc.get_referents(generator):
+        if type(value) is FrameType:  # it has the variables before Python 3.11
+            mark += _mark_of_generator(value)
+        elif type(value) is not dict:
+            mark.append(value if type(value) is int else id(value))
+    return mark
 
 
 def _named(generators: Generators) -> Values:

@@ -330,6 +330,7 @@ class Writes(Fields):
         draws_here: each read may draw from the generators, and so each record needs their states.
         is_stream: the data is read again after a fault, so its generators must not be restored.
         is_kept: its reader restores the small values.
+        names_reads: the next call of `name_direct_read` prints its line.
         follows_reader: the reader has found the position. It may lack the end of the last step.
         shows_protected: the pipeline has a protected object, which any step may change.
     """
@@ -342,7 +343,7 @@ class Writes(Fields):
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
         self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
         self._changes: Values = {}
-        self.is_reading = False
+        self.is_reading = self.names_reads = False
         self.begin("", None, {})
 
     def begin(self, name: str, pipeline: Any, protected: dict[int, Any]) -> None:
@@ -555,6 +556,21 @@ class Writes(Fields):
         self.of_data.update(key for key, data in copied.items() if data[:1] == _How.CREATED)
 
     # ------------------------------------------------------------ lines
+
+    def unmarked_ids(self) -> set[int]:
+        """Return the ids of the values in which only a hash shows a write."""
+        values = (self.watch.get(key) for key in self._of_script(set(self.watch.marks)))
+        return {id(value) for value in values if type(value) in (list, dict, numpy.ndarray)}
+
+    def name_direct_read(self) -> None:
+        """Say once that the script has moved an iterator of a kept loader by itself."""
+        if self.names_reads:
+            self.names_reads = False
+            say(
+                f"the script also reads the data of {self.name} directly, which a recovery does "
+                "not repeat. If this changes its later batches or their augmentations, create a "
+                "second loader for these reads"
+            )
 
     def name_missing(self) -> None:
         """Say what the restore has not brought back, because the first step begins."""

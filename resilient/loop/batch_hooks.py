@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import torch
 
+from resilient.checks.reads import NUM_STEPS
 from resilient.data.kept import AnyLoader
 from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
@@ -32,9 +33,6 @@ from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.anomalies import Rereading, next_run
 from resilient.protocol.model import BadBatch
-
-_NUM_WATCHED = 3
-"""A pass that gives batches in so many first steps is a part of the training."""
 
 _BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame` sets
 
@@ -248,9 +246,9 @@ class BatchHooks:
                 "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
                 "loop. Otherwise a fault loses the training state"
             )
-        if steps.step <= _NUM_WATCHED and torch.is_grad_enabled():
+        if steps.step <= NUM_STEPS and torch.is_grad_enabled():
             self._first_steps.add(steps.step)
-        if (self.trains and steps.has_trained) or len(self._first_steps) >= _NUM_WATCHED:
+        if (self.trains and steps.has_trained) or len(self._first_steps) >= NUM_STEPS:
             raise ConfigError(
                 "the batches of the training loop are not protected, so a fault would repeat them. "
                 "Pass each loader of the training to job.protect(), and evaluate in torch.no_grad()"

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
+from resilient.checks.reads import OtherReads
 from resilient.checks.script import ScriptChecks
 from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
@@ -100,6 +101,7 @@ class TrainCall:
         self.first_values: FirstValues | None = None
         self.loop_changes: LoopChanges | None = None
         self._checks: ScriptChecks | None = None
+        self._other_reads: OtherReads | None = None
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
@@ -402,6 +404,13 @@ class TrainCall:
 
     def _approach_loop(self, step: int) -> None:
         """Prepare for the code between `protect` and the first step."""
+        steps = self.steps
+        ddp.refuse_uneven_joins()
+        if steps.has_loaders and not self.generation_context.rank:
+            self._other_reads = OtherReads(
+                [hooks.writes for hooks in self._batch_hooks if hooks.protected],
+                lambda: steps.step if steps.has_committed else None,
+            )
         for hooks in self._batch_hooks:
             if hooks.protected and isinstance(hooks.loader, KeptLoader):
                 hooks.loader.begin_training(hooks.name, is_over=self.epochs.has_returned)
@@ -414,7 +423,7 @@ class TrainCall:
         if self.epochs.loaders:
             self.context.protected.replay.watch_writes()
             return
-        if not self.steps.has_loaders:  # the next call of the runtime comes after the next step
+        if not steps.has_loaders:  # the next call of the runtime comes after the next step
             self.monitors.run_tasks()
         self.context.injector.reached_loop(step)
 
@@ -719,6 +728,8 @@ class TrainCall:
         self.anomalies.close()
         if self._checks is not None:
             self._checks.close()
+        if self._other_reads is not None:
+            self._other_reads.close()
         for hooks in self._batch_hooks:
             if is_interrupted and not self.is_rehearsal:
                 with suppress(RuntimeError):  # the fault may be one of the device
@@ -728,7 +739,7 @@ class TrainCall:
         libraries.end_call(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()
         self._batch_hooks, self.epochs.loaders = [], []
-        self._mesh = self._data_mesh = self._checks = None
+        self._mesh = self._data_mesh = self._checks = self._other_reads = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)
 

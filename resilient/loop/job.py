@@ -18,8 +18,16 @@ from typing import Any, TypeVar
 from torch import Tensor
 from torch.distributed.device_mesh import DeviceMesh
 
-from resilient.data.kept import AnyLoader, KeptLoader, in_own_loader, is_own_loader, is_standard
+from resilient.data.kept import (
+    AnyLoader,
+    KeptIterator,
+    KeptLoader,
+    in_own_loader,
+    is_own_loader,
+    is_standard,
+)
 from resilient.data.loader import JobLoader
+from resilient.data.reader import is_builtin_iterator
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
@@ -206,7 +214,7 @@ class Job:
             dataset = in_own_loader(dataset, batch_size, shuffle, options)
         if not rebuild and is_own_loader(dataset, has_arguments):
             return call.loader(
-                KeptLoader,
+                KeptIterator if is_builtin_iterator(dataset) else KeptLoader,
                 dataset,
                 accumulate=accumulate,
                 num_replicas=num_replicas,

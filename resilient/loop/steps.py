@@ -211,6 +211,7 @@ class Steps:
         self._device, self._protected = device, context.protected
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
         self._num_extensions = 0  # see MAX_BATCHES_IN_STEP
+        self._has_left_out = False  # the script has not trained on a batch of this epoch
         self._is_late = False  # the loader of this epoch has ended within a step
         self._has_cut_round = False  # the last batch of the newest round had no optimizer step
         self._has_prepared = False  # an optimizer was about to step since the last commit
@@ -477,8 +478,21 @@ class Steps:
             self.rounds.begin_batch()
         if ends_epoch and self.phase is StepPhase.STEPPING:
             self._move(StepPhase.LAST_STEP)
+            self._announce_last_step()
+
+    def _announce_last_step(self) -> None:
+        """Meet the other ranks. Only a message in each step could show that they are behind."""
+        try:
             for call in self.before_last_step:
                 call()
+        except (Interrupted, RuntimeError):
+            if self._has_left_out:
+                say(
+                    f"rank {self._generation_context.rank} has left out batches, and has waited "
+                    "for the other ranks with its last one. If they leave out other batches, hide "
+                    "the length of your loader: write job.loader(lambda: loader)"
+                )
+            raise
 
     def take_back(self, source: object) -> None:
         """Note that the script has only looked at its batch, and does not train on it."""
@@ -670,6 +684,7 @@ class Steps:
         if self.rounds is None:
             self._check_endless_step(ends_epoch=ends_epoch)
         self.pending.clear()
+        self._has_left_out |= not self.gradients.has_run
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
@@ -847,7 +862,7 @@ class Steps:
                 "an epoch ends with gradients that no optimizer has used. If the next step needs "
                 "them, a fault there loses them: call optimizer.step() after the last batch, too"
             )
-        self._is_late = False
+        self._is_late = self._has_left_out = False
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()

@@ -36,7 +36,7 @@ import numpy
 import torch
 from torch.utils.data import DataLoader, _utils
 from torch.utils.data._utils import signal_handling
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+from torch.utils.data.dataloader import _BaseDataLoaderIter, _MultiProcessingDataLoaderIter
 
 from resilient.errors import Interrupted
 from resilient.patches import around, patch
@@ -94,6 +94,16 @@ def failed_indices(error: BaseException) -> list[Any]:
     found = (frame.f_locals.get("possibly_batched_index") for frame in frames)
     indices = next((value for value in found if type(value) is list), [])
     return [index for index in indices if index is not None]
+
+
+def before_each_read(notice: Callable[[Any, Any, int], None], until: contextlib.ExitStack) -> None:
+    """Give `notice` the iterator, its data set and the number of its batches in this pass."""
+
+    def read(usual: Any, iterator: Any) -> Any:
+        notice(iterator, iterator._dataset, iterator._num_yielded)
+        return usual(iterator)
+
+    patch(_BaseDataLoaderIter, "__next__", around(read), until=until)
 
 
 def are_all_working(iterator: Any) -> bool:

@@ -94,6 +94,20 @@ def begin_generation(
     waits.never_compile(kind._sync_buffers, with_callees=False)  # all stand-ins have this code
 
 
+def refuse_uneven_joins() -> None:
+    """Raise ConfigError in `join()` if other ranks train on, until the end of the generation."""
+
+    def refuse(*_: Any) -> NoReturn:
+        raise ConfigError(
+            "this rank has run out of batches in join() of DDP, but all ranks must make the same "
+            "steps: pass throw_on_early_termination=True to join(), or give job.loader() the whole "
+            "data set and a batch size"
+        )
+
+    kind = DistributedDataParallel
+    patch(kind, "_match_all_reduce_for_bwd_pass", around(refuse), until=_generation)
+
+
 def _make_reversed_reducer(
     make: Any,
     self: Any,

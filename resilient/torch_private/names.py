@@ -26,13 +26,14 @@ NEEDED: Names = {
     "torch.utils.data._utils:worker": "_generate_state",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_reset _try_get_data",
     "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
+    "_BaseDataLoaderIter _dataset _num_yielded "
     "_pin_memory_thread _pin_memory_thread_done_event _shutdown _worker_pids_set "
     "_persistent_workers _pin_memory_loop _worker_result_queue _workers _workers_status",
     "multiprocessing.connection:Connection": "_recv",
     "multiprocessing/queues": "_reader",
     # ddp.py
     "torch.nn.parallel:DistributedDataParallel": "_check_reducer_finalized _ddp_init_helper "
-    "_sync_buffers",
+    "_match_all_reduce_for_bwd_pass _sync_buffers",
     "torch/nn/parallel/distributed": "_has_rebuilt_buckets _use_python_reducer "
     "forward_sync_buffers",
     "torch.distributed:Reducer": "_push_all_rebuilt_params _rebuild_buckets _remove_autograd_hooks",

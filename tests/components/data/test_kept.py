@@ -160,7 +160,7 @@ class Counted(IterableDataset):
 
 
 @pytest.mark.parametrize("wrap", [lambda data: data, DataLoader, StatefulDataLoader])
-def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap):
+def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, capfd):
     training = KeptTraining(lambda: wrap(Counted()), train, state_every=10)
     expected, Counted.num_reads = training.plain(2), 0
     found = training.until(2, 50)
@@ -170,6 +170,7 @@ def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap):
         found += (steps := training.until(*fault))
         assert 8 <= Counted.num_reads - len(steps) <= 20
     assert found == expected
+    assert capfd.readouterr().err.count("continues from its own state_dict()") == 5
 
 
 def test_an_incomplete_state_is_not_accepted():

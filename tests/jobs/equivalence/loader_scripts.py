@@ -9,7 +9,13 @@ import random
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, default_collate
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    Subset,
+    default_collate,
+)
 
 from tests.jobs.equivalence.parts import (
     NUM_EPOCHS,
@@ -120,3 +126,16 @@ def kept_generator(job):
             update(optimizer)
         next(iter(loader))
     return {"model": model, "optimizer": optimizer, "num_read": stats.num_read}
+
+
+@kept(refusal="has run out of batches in join() of DDP")
+def kept_join(job):
+    model, data = parallel(net()), Subset(Points(), range(job.rank, 16 - 8 * job.rank, 2))
+    optimizer, loader = adam(model), job.loader(DataLoader(data, 4))
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(NUM_EPOCHS):
+        with model.join():
+            for batch in loader:
+                loss_of(model, batch).backward()
+                update(optimizer)
+    return {"model": model}

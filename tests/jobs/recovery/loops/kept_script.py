@@ -19,6 +19,7 @@ parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--stop", type=int, help="the step after which the job stops")
 parser.add_argument("--die", action="store_true", help="once, after the batches of epoch 0")
+parser.add_argument("--leave-out", choices=["sized", "hidden"], help="another batch on each rank")
 ARGS = parser.parse_args()
 
 
@@ -38,6 +39,14 @@ class Batches:
         self.start = state["position"]
 
 
+def batches_of(rank: int):
+    if not ARGS.leave_out:
+        return Batches(rank)
+    batches = list(Batches(rank))
+    batches.insert(6 if rank else 17, None)
+    return batches if ARGS.leave_out == "sized" else lambda: batches
+
+
 @resilient.train
 def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
@@ -48,10 +57,12 @@ def main(job: resilient.Job) -> None:
     else:
         model = DDP(nn.Linear(3, 2))
     optimizer = torch.optim.Adam(model.parameters())
-    loader, stats = job.loader(Batches(job.rank), state_every=2), resilient.State(total=0.0)
+    loader, stats = job.loader(batches_of(job.rank), state_every=2), resilient.State(total=0.0)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
     for _ in job.epochs(2):
         for batch in loader:
+            if batch is None:
+                continue
             (loss := model(batch).square().mean()).backward()
             optimizer.step()
             optimizer.zero_grad()

@@ -40,3 +40,12 @@ def test_a_start_from_disk_reads_again_without_a_fault(launch, unbroken, tmp_pat
     assert run.code == 0 and ways(run) == [(13, 0), (13, 2)], run.text()
     assert "recovered in" not in run.stderr and "Traceback" not in run.stderr, run.text()
     assert_same_state(run, unbroken("--fsdp", **JOB))
+
+
+@pytest.mark.slow
+def test_ranks_that_leave_out_different_batches_get_advice_that_works(launch, unbroken):
+    run = launch("--hang-timeout=3", arguments=("--leave-out=sized",), **JOB).wait()
+    assert run.code and "job.loader(lambda: loader)" in run.stderr, run.text()
+    run = launch("--inject=kill:rank=1,step=9", arguments=("--leave-out=hidden",), **JOB).wait()
+    assert run.code == 0, run.text()
+    assert_same_state(run, unbroken(**JOB))

@@ -1,0 +1,124 @@
+"""One line names each use of the data that a recovery would not repeat. Others get no line."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from typing import Any
+
+import numpy
+import pytest
+import torch
+from torch.utils.data import DataLoader, Subset
+
+import resilient
+from resilient.errors import Interrupted
+from resilient.protocol.model import ResumePoint
+from tests.components.loop.test_steps import BEGINNING, Process
+
+
+def protect(job: Any, loader: Any, **more: Any) -> torch.optim.Optimizer:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    job.protect(model=model, optimizer=optimizer, loader=loader, **more)
+    return optimizer
+
+
+def counting():
+    return (number for number in itertools.count())
+
+
+@pytest.mark.parametrize("is_evaluation", [False, True])
+def test_a_plain_loader_beside_the_protected_one(capfd, is_evaluation):
+    @resilient.train
+    def main(job):
+        loader, other = job.loader(range(6), 1), DataLoader(range(6))
+        optimizer = protect(job, loader)
+        for _ in job.epochs(2):
+            for _ in loader if is_evaluation else zip(loader, other, strict=False):
+                optimizer.step()
+                list(other)
+
+    main()
+    said = capfd.readouterr().err
+    assert said.count("resilient:") == said.count("begins again after") == (not is_evaluation)
+
+
+@pytest.mark.parametrize(
+    ("make", "num_lines"),
+    [
+        (lambda: DataLoader(range(4)), 0),
+        (lambda: DataLoader(range(4), num_workers=1, persistent_workers=True), 1),
+        (counting, 1),
+        (lambda: (batch for batch in DataLoader(range(99))), 1),
+    ],
+    ids=["new iterators", "persistent workers", "a generator", "both"],
+)
+@pytest.mark.parametrize("reads", [False, True])
+def test_a_read_of_the_original(capfd, make, num_lines, reads):
+    @resilient.train
+    def main(job):
+        loader = job.loader(original := make())
+        optimizer = protect(job, loader)
+        for _ in job.epochs(3):
+            for _ in itertools.islice(loader, 4 - loader.num_done):
+                optimizer.step()
+            if reads:
+                next(iter(original))
+
+    main()
+    assert capfd.readouterr().err.count("also reads the data of loader") == num_lines * reads
+
+
+@pytest.mark.parametrize("rebuild", [False, True])
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_a_write_into_a_large_array_that_only_a_killed_rank_may_make(capfd, rebuild, is_protected):
+    @resilient.train
+    def main(job):
+        data = Subset(range(1000), numpy.arange(1000))
+        loader = job.loader(DataLoader(data, 250), rebuild=rebuild)
+        optimizer = protect(job, loader, **{"indices": data.indices} if is_protected else {})
+        for _ in job.epochs(1):
+            for _ in loader:
+                optimizer.step()
+                if job.rank == 7:
+                    loader.dataset.indices[3] = 0
+
+    main()
+    assert ("carries loader.dataset.indices" in capfd.readouterr().err) != is_protected
+
+
+@pytest.mark.parametrize("rebuild", [False, True])
+def test_an_iterator_of_the_protected_loader_gets_no_line(capfd, rebuild):
+    @resilient.train
+    def main(job):
+        loader = job.loader(DataLoader(range(4)), rebuild=rebuild)
+        optimizer = protect(job, loader)
+        for _ in job.epochs(1):
+            batches = iter(loader)
+            while next(batches, None) is not None:
+                optimizer.step()
+
+    main()
+    assert not capfd.readouterr().err
+
+
+def test_a_kept_generator_may_be_read_with_next():
+    def train(job: Any, fault: int | None) -> Any:
+        loader = job.loader(counting())
+        assert next(loader) == 0
+        optimizer = protect(job, loader)
+        for _ in job.epochs(3):
+            for _ in range(loader.num_done, 4):
+                batch = next(loader)
+                if job.step == fault:
+                    raise Interrupted
+                optimizer.step()
+                yield batch
+
+    process, point, found = Process(), BEGINNING, []
+    for fault in 2, 4, 9, None:
+        with contextlib.suppress(Interrupted), process.enter(point) as job:
+            found.extend(train(job, fault))
+        point = ResumePoint.in_memory(fault or 0, (0,))
+    assert found == list(range(1, 13))
