@@ -196,6 +196,9 @@ class ErrorInfo(Struct, frozen=True):
         rereading: it has left because a kept loader has not repeated its batches.
         empty_pass: the error is a NameError that has followed such a pass.
         batch: the error came with this batch.
+        outage: the error of a storage or of a connection that has caused this error, as one line
+            for people; "" if there is none.
+        service: the name of the service from which the error came; "" if it came from none.
     """
 
     type_name: str
@@ -213,6 +216,13 @@ class ErrorInfo(Struct, frozen=True):
     rereading: Rereading | None = None
     empty_pass: EmptyPass | None = None
     batch: BadBatch | None = None
+    outage: str = ""
+    service: str = ""
+
+    @property
+    def is_outage(self) -> bool:
+        """Whether something outside the job has failed, so that time may cure the error."""
+        return bool(self.outage or self.service)
 
     @property
     def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:
