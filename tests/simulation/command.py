@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 
 from resilient.errors import ConfigError
 from resilient.stderr import say
+from tests.simulation.faults.families import FAMILIES
 from tests.simulation.run import Result, run
 from tests.simulation.show import show
 from tests.simulation.shrink import shrink
@@ -85,13 +86,11 @@ def _parser() -> argparse.ArgumentParser:
         default=DEFAULT_NUM_NODES,
         help=f"number of nodes of the simulated cluster (default: {DEFAULT_NUM_NODES})",
     )
-    kinds = parser.add_mutually_exclusive_group()
-    kinds.add_argument("--nan", action="store_true", help="add steps whose gradients have a NaN")
-    kinds.add_argument(
-        "--machines",
-        action="store_true",
-        help="add broken machines, and the bugs that look like them; needs at least 3 nodes",
-    )
+    families = parser.add_mutually_exclusive_group()
+    for name, (_, added) in FAMILIES.items():
+        families.add_argument(
+            f"--{name}", dest="family", action="store_const", const=name, help=f"add {added}"
+        )
     parser.add_argument(
         "--jobs", metavar="N", type=int, default=1, help="number of processes (default: 1)"
     )
@@ -127,13 +126,11 @@ def _run(arguments: argparse.Namespace) -> int:
         raise ConfigError("--nodes and --jobs must be at least 1")
     if arguments.trace and len(seeds) > 1:
         raise ConfigError("--trace needs a single seed: use --seed N")
-    if arguments.machines and arguments.nodes < 3:
+    if arguments.family == "machines" and arguments.nodes < 3:
         raise ConfigError("--machines needs at least 3 nodes")
     simulate = functools.partial(run, num_nodes=arguments.nodes)
-    if arguments.machines:
-        simulate = functools.partial(simulate, machines=True)
-    if arguments.nan:
-        simulate = functools.partial(simulate, nan=True)
+    if arguments.family:
+        simulate = functools.partial(simulate, family=arguments.family)
     began_s = time.monotonic()
     summaries: list[RunSummary] = []
     try:
@@ -145,9 +142,7 @@ def _run(arguments: argparse.Namespace) -> int:
                 print(f"{summary.seed} {summary.trace_hash}", flush=True)
             if summary.checker is not None:
                 text = _failure_text(summary, arguments.nodes)
-                print(
-                    text + " --machines" * arguments.machines + " --nan" * arguments.nan, flush=True
-                )
+                print(f"{text} --{arguments.family}" if arguments.family else text, flush=True)
                 if arguments.shrink:
                     print(_shrunk_text(simulate, summary.seed), flush=True)
         if arguments.shrink and not _num_failed(summaries):

@@ -90,7 +90,7 @@ class Mutant:
         has_disk: all of its runs have a checkpoint directory with its faults, and may get the
             notice of a stop. Otherwise none has these faults, which end many jobs early.
         has_machines: all of its runs have one broken machine, or one bug that looks like it.
-        has_nan: all of its runs meet NaN.
+        family: all of its runs are from this family of seeds.
         num_sections: the number of sections after each step in all of its runs.
     """
 
@@ -103,15 +103,15 @@ class Mutant:
     has_mesh: bool
     has_disk: bool
     has_machines: bool
-    has_nan: bool
+    family: str
     num_sections: int
 
     def violation(self, seed: int) -> Violation | None:
         num_nodes = self.nodes[seed % len(self.nodes)]
-        if self.has_nan:
-            return run(seed, num_nodes=3, nan=True).violation
+        if self.family:
+            return run(seed, num_nodes=3, family=self.family).violation
         if self.has_machines:
-            return run(2 * seed, num_nodes=3, machines=True).violation
+            return run(2 * seed, num_nodes=3, family="machines").violation
         parallel = MESHES[seed % len(MESHES)] if self.has_mesh else None
         drawn = plain_settings(seed, num_nodes)
         # A job that may train on fewer ranks meets more faults before it ends.
@@ -153,7 +153,7 @@ def mistake(
     has_mesh: bool = False,
     has_disk: bool = False,
     has_machines: bool = False,
-    has_nan: bool = False,
+    family: str = "",
     num_sections: int = 0,
 ) -> Callable[[Callable[..., Any]], Mutant]:
     def registered(broken: Callable[..., Any]) -> Mutant:
@@ -161,7 +161,7 @@ def mistake(
         name = broken.__name__.replace("_", " ")
         assert broken.__doc__ is not None
         told = " ".join(broken.__doc__.split())
-        job = nodes, memory_steps, has_mesh, has_disk, has_machines, has_nan, num_sections
+        job = nodes, memory_steps, has_mesh, has_disk, has_machines, family, num_sections
         mutant = MUTANTS[name] = Mutant(name, told, patches, seed, *job)
         return mutant
 
@@ -930,12 +930,12 @@ def tests_no_waiting_node(right: Callable[..., Any], draft: DecisionDraft) -> No
 # ---------------------------------------------------------------- NaN
 
 
-@mistake((DecisionDraft, "keep_only_checkpoints"), seed=2, has_nan=True)
+@mistake((DecisionDraft, "keep_only_checkpoints"), seed=2, family="nan")
 def keeps_the_poisoned_state(right: Callable[..., None], draft: DecisionDraft) -> None:
     """After an anomaly, the job continues with the state that its ranks have."""
 
 
-@mistake((coordinator, "note_written"), seed=67, has_nan=True)
+@mistake((coordinator, "note_written"), seed=67, family="nan")
 def writes_poison_again(
     right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
 ) -> None:
@@ -943,7 +943,7 @@ def writes_poison_again(
     right(draft, replace(event, poison=None))
 
 
-@mistake((coordinator, "_leave"), seed=39, has_nan=True)
+@mistake((coordinator, "_leave"), seed=39, family="nan")
 def is_done_with_poison(
     right: Callable[..., Ranks], draft: DecisionDraft, event: Any, ranks: Ranks, status: Status
 ) -> Ranks:
@@ -955,13 +955,13 @@ def is_done_with_poison(
     return 0
 
 
-@mistake((JobState, "is_continued"), seed=10, has_nan=True)
+@mistake((JobState, "is_continued"), seed=10, family="nan")
 def gives_up_good_checkpoints(right: Callable[..., bool], state: JobState, its: StateCopy) -> bool:
     """After an anomaly, the job also gives up its memory checkpoints, and may begin again."""
     return right(state, its) and not state.has_anomaly
 
 
-@mistake((anomalies, "note_anomaly"), seed=82, has_nan=True)
+@mistake((anomalies, "note_anomaly"), seed=82, family="nan")
 def makes_no_copy_before_the_wrong_step(
     right: Callable[..., None], draft: DecisionDraft, event: ev.WorkerFailed
 ) -> None:
@@ -970,7 +970,7 @@ def makes_no_copy_before_the_wrong_step(
     draft.set(precautions=replace(draft.state.precautions, wrong_step=-1))
 
 
-@mistake((machines, "_move_repeated"), seed=38, has_nan=True)
+@mistake((machines, "_move_repeated"), seed=38, family="nan")
 def skips_without_a_comparison(
     right: Callable[..., Any], draft: DecisionDraft, verdict: FaultVerdict, finding: Any
 ) -> Any:
@@ -978,26 +978,26 @@ def skips_without_a_comparison(
     return verdict if draft.state.config.skips_nan else right(draft, verdict, finding)
 
 
-@mistake((exchange, "has_stayed"), seed=24, has_nan=True)
+@mistake((exchange, "has_stayed"), seed=24, family="nan")
 def blames_a_machine_for_a_batch(right: Callable[..., bool], *_: Any) -> bool:
     """A NaN that has followed its batch in an exchange counts against the hardware."""
     return True
 
 
-@mistake((failover, "archive"), seed=9, has_nan=True)
+@mistake((failover, "archive"), seed=9, family="nan")
 def a_new_leader_forgets_the_skips(right: Callable[..., Any], state: JobState) -> Any:
     """The skipped steps are not published with the plan."""
     return replace(right(state), precautions=replace(state.precautions, skipped=()))
 
 
-@mistake((anomalies, "review"), seed=24, has_nan=True)
+@mistake((anomalies, "review"), seed=24, family="nan")
 def skips_without_a_limit(right: Callable[..., Any], draft: DecisionDraft, verdict: Any) -> Any:
     """The job does not count the steps that it skips."""
     draft.set(num_skips=0)
     return right(draft, verdict)
 
 
-@mistake((anomalies, "note_anomaly"), seed=2, has_nan=True)
+@mistake((anomalies, "note_anomaly"), seed=2, family="nan")
 def watches_no_step(right: Callable[..., None], draft: DecisionDraft, event: Any) -> None:
     """The ranks repeat their steps without a look, so the job never finds the wrong one."""
     right(draft, event)

@@ -14,14 +14,8 @@ from dataclasses import dataclass
 
 from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
-from tests.simulation.faults.kinds import (
-    InjectedFault,
-    Settings,
-    draw_all,
-    settings,
-    with_bad_machine,
-    with_nan,
-)
+from tests.simulation.faults.families import FAMILIES
+from tests.simulation.faults.kinds import InjectedFault, Settings, draw_all, settings
 from tests.simulation.world.cluster import Cluster
 
 
@@ -67,8 +61,7 @@ def run(
     trace: Callable[[str], None] | None = None,
     faults: Sequence[InjectedFault] | None = None,
     chosen: Settings | None = None,
-    machines: bool = False,
-    nan: bool = False,
+    family: str = "",
 ) -> Result:
     """Simulate one job.
 
@@ -77,11 +70,10 @@ def run(
         faults: use these faults instead of those of the seed. Everything else still comes from the
             seed.
         chosen: use this cluster and job instead of those of the seed.
-        machines: the seed stands for a job with broken machines; see `with_bad_machine`.
-        nan: the seed stands for a job that meets NaN; see `with_nan`.
+        family: the seed stands for a job of this one of the FAMILIES.
     """
-    if machines or nan:
-        chosen, drawn = (with_nan if nan else with_bad_machine)(seed, num_nodes)
+    if family:
+        chosen, drawn = FAMILIES[family][0](seed, num_nodes)
         faults = drawn if faults is None else faults
     chosen = chosen or settings(seed, num_nodes)
     injected = tuple(draw_all(seed, chosen) if faults is None else faults)

@@ -5,8 +5,7 @@ without reaching the old mistake. So each file in stories/ has the job itself, a
 only the delays of messages and processes.
 
 python -m tests.simulation.story SEED NODES     shrinks a seed that fails, and prints its story
-python -m tests.simulation.story SEED NODES --machines      does so for a job with broken machines
-python -m tests.simulation.story SEED NODES --nan           does so for a job that meets NaN
+python -m tests.simulation.story SEED NODES --nan       does so in this family, or in another one
 python -m tests.simulation.story FILE           prints everything that happens in a story
 """
 
@@ -22,13 +21,8 @@ from typing import Any
 
 import msgspec
 
-from tests.simulation.faults.kinds import (
-    InjectedFault,
-    Settings,
-    settings,
-    with_bad_machine,
-    with_nan,
-)
+from tests.simulation.faults.families import FAMILIES
+from tests.simulation.faults.kinds import InjectedFault, Settings, settings
 from tests.simulation.run import Result, run
 from tests.simulation.shrink import shrink
 
@@ -82,17 +76,16 @@ def _without_defaults(fault: InjectedFault) -> dict[str, Any]:
     return {its.name: value for its, value in values if value != its.default}
 
 
-def of_seed(seed: int, num_nodes: int, *, machines: bool = False, nan: bool = False) -> Story:
+def of_seed(seed: int, num_nodes: int, family: str = "") -> Story:
     """Return the story of a seed that fails.
 
     Raises:
         ValueError: the seed breaks no promise.
     """
-    simulate = functools.partial(run, num_nodes=num_nodes, machines=machines, nan=nan)
+    simulate = functools.partial(run, num_nodes=num_nodes, family=family)
     shrunk = shrink(simulate, seed, simulate(seed))
     assert shrunk.violation is not None
-    draw = with_nan if nan else with_bad_machine
-    chosen = draw(seed, num_nodes)[0] if machines or nan else settings(seed, num_nodes)
+    chosen = FAMILIES[family][0](seed, num_nodes)[0] if family else settings(seed, num_nodes)
     return Story(seed, shrunk.violation.checker, chosen, shrunk.faults)
 
 
@@ -100,10 +93,8 @@ def main(arguments: Sequence[str]) -> None:
     match arguments:
         case [seed, num_nodes]:
             print(dumps(of_seed(int(seed), int(num_nodes))), end="")
-        case [seed, num_nodes, "--machines"]:
-            print(dumps(of_seed(int(seed), int(num_nodes), machines=True)), end="")
-        case [seed, num_nodes, "--nan"]:
-            print(dumps(of_seed(int(seed), int(num_nodes), nan=True)), end="")
+        case [seed, num_nodes, option] if (family := option.removeprefix("--")) in FAMILIES:
+            print(dumps(of_seed(int(seed), int(num_nodes), family)), end="")
         case [path]:
             print(*load(Path(path)).run().trace, sep="\n")
         case _:

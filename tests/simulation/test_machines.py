@@ -22,7 +22,7 @@ from tests.support.forms import nightly, slow
     ids=str,
 )
 def test_no_promise_about_machines_breaks(num_nodes: int, seeds: range) -> None:
-    results = [run(seed, num_nodes=num_nodes, machines=True) for seed in seeds]
+    results = [run(seed, num_nodes=num_nodes, family="machines") for seed in seeds]
     failed = [describe(its, num_nodes) for its in results if its.violation is not None]
     assert not failed, "repeat these with --machines:\n" + "\n\n".join(failed[:3])
     told = "\n".join(line for its in results for line in its.trace)

@@ -1,0 +1,19 @@
+"""The families of seeds. In each family, a seed stands for another job with other faults.
+
+A new family leaves the jobs of all other seeds as they are. Its name is an option of the commands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
+
+Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
+"""Takes a seed and a number of nodes, and returns a job and its faults."""
+
+FAMILIES: dict[str, tuple[Draw, str]] = {
+    "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
+    "nan": (with_nan, "steps whose gradients have a NaN"),
+}
+"""Each family with what it adds to a job."""
