@@ -679,8 +679,13 @@ class Steps:
     def extend_step(self, *, ends_epoch: bool) -> None:
         """Let the step go on with another batch, because no optimizer has stepped for the last one.
 
-        The script has left this batch out, or accumulates its gradients by hand.
+        The script has left this batch out, or accumulates its gradients by hand. It may also have
+        caught the error of a collective. Its next collective would then meet another one of the
+        other survivors, and gloo ends a process for this. So the rank waits for the abort.
         """
+        if self._connections.has_new_break():
+            self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
+            self.check()
         if self.rounds is None:
             self._check_endless_step(ends_epoch=ends_epoch)
         self.pending.clear()

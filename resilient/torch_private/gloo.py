@@ -170,6 +170,20 @@ class ConnectionWatch:
     def __init__(self) -> None:
         self._seen = _open_connections()
         self._num_updates = 0
+        self._first = select.poll()
+        for fd, _ in self._seen:
+            self._first.register(fd, select.POLLRDHUP)
+
+    def has_new_break(self) -> bool:
+        """Return whether one of the first connections has ended since the last call.
+
+        They belong to the groups of the job, which the script never destroys. This takes one system
+        call, and also sees an end that gloo has reported before it has closed the socket.
+        """
+        ended = self._first.poll(0)
+        for fd, _ in ended:
+            self._first.unregister(fd)
+        return bool(ended)
 
     def update(self) -> None:
         """Look for new connections, at the first, second, fourth, eighth... call."""

@@ -188,6 +188,8 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         agent.abort(0)
         reports = answers(agent, 0, ranks[:3])
         assert all(isinstance(report, ev.WorkerInterrupted) for report in reports), reports
+        swallowed = [rank for (rank,) in lines(tmp_path, "swallowed")]
+        assert len(swallowed) == len(set(swallowed)), "a rank has got a further batch"
         new = [*ranks[:3], workers[4]]
         resume_point = resume_point_of(reports, ranks[:3], new)
         agent.start(1, new, resume_point, predecessors={3: ranks[3].page})

@@ -119,8 +119,8 @@ def train_epochs(
             if "swallow" in TOY:
                 try:
                     train(job, model, optimizer, batch)
-                except Exception as error:
-                    tell("swallowed", type(error).__name__)
+                except Exception:
+                    tell("swallowed", str(job.rank))
             else:
                 train(job, model, optimizer, batch)
             if "evaluate" in TOY and job.step % 4 == 3:
