@@ -78,6 +78,7 @@ def test_a_pod_that_is_cut_off_does_not_fail_the_job(kube, expected):
     kube.wait_training(4)
     assert_completes(kube, expected, num_failed=1)
     assert kube.exit_codes() == {0: ["0"], 1: ["68", "0"], 2: ["0"], 3: ["0"]}
+    assert "the ranks of this node stop: no answer from node" in kube.seen()
 
 
 def test_a_late_pod_learns_that_the_job_is_done(kube, expected):

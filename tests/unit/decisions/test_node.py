@@ -53,6 +53,10 @@ def ordered(*effects: ev.Effect, term: int = 1, number: int = 1) -> nm.Changed:
 
 
 LEFT = nm.Seen(ev.WorkerInterrupted(Worker("n0", 0), 0, 5, (StateCopy(5),)))
+GOES_ON = nm.Say(
+    "this node cannot renew its lease in the rendezvous. Its ranks go on until a fault, and for "
+    "300 s at most"
+)
 LATE = "did not stop in time"
 W0, W1, OTHER = Worker("n0", 0), Worker("n0", 1), Worker("n1", 1)
 
@@ -285,7 +289,7 @@ def test_among_others_it_goes_on_until_it_sees_a_fault() -> None:
     agent = Agent(ends_s=10.0)
     agent.tell(nm.Elected(1))
     agent.enter(plan(0, "n0", "n1"))
-    assert agent.at(8.0) == [nm.StepDown()]
+    assert agent.at(8.0) == [nm.StepDown(), GOES_ON]
     assert agent.at(300.0) == []
     effects = agent.tell(nm.Seen(EXIT))
     assert nm.Fence(0, "a fault while the lease could not be renewed") in effects
@@ -298,8 +302,22 @@ def test_among_others_it_goes_on_no_longer_than_orphans_may() -> None:
     """All of its peers may be cut off with it, and others have begun anew without them."""
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
+    assert agent.at(8.0) == [GOES_ON]
     assert agent.at(309.9) == []
     assert agent.at(310.0) == [nm.Fence(0, "without a lease for too long")]
+
+
+def test_a_node_that_is_cut_off_alone_does_not_wait_as_long_as_orphans() -> None:
+    def silent(node: str, silent_s: float) -> list[nm.NodeEffect]:
+        return agent.tell(nm.PeersSilent({ch.NodeArrived(node, 1, 1): silent_s}, 1))
+
+    agent = Agent(ends_s=10.0)
+    agent.enter(plan(0, "n0", "n1"))
+    assert silent("n1", CONFIG.ttl_s) == [], "with a lease, the leader decides"
+    assert agent.at(8.0) == [GOES_ON]
+    assert silent("n1", CONFIG.ttl_s - 1) == silent("standby", CONFIG.ttl_s) == []
+    reason = "no answer from node n1 while the lease could not be renewed"
+    assert silent("n1", CONFIG.ttl_s) == [nm.Fence(0, reason)]
 
 
 def test_registered_anew_it_leaves_what_it_was_in() -> None:
@@ -399,7 +417,7 @@ def test_orders_that_come_while_the_lease_ends_wait_for_its_renewal() -> None:
     agent.store()
     agent.now_s = 8.5
     order = ordered(KILL, PERSIST, SCAN, START, ev.DumpStacks((W0,)), number=5)
-    assert agent.tell(order) == [nm.CarryOut(ev.DumpStacks((W0,)))]
+    assert agent.tell(order) == [nm.CarryOut(ev.DumpStacks((W0,))), GOES_ON]
     assert agent.tell(order) == []
     effects = agent.tell(nm.Renewed(18.0))
     late = [nm.CarryOut(KILL), nm.CarryOut(PERSIST), nm.CarryOut(SCAN), nm.CarryOut(START)]
@@ -599,7 +617,7 @@ def test_as_long_as_its_generation_goes_on_a_node_gives_nothing_up() -> None:
     agent.state = replace(agent.state, config=replace(CONFIG, give_up_s=60.0))
     agent.enter(plan(0, "n0", "n1"))
     agent.now_s = 100.0
-    assert agent.tell(ev.TimePassed()) == []
+    assert agent.tell(ev.TimePassed()) == [GOES_ON]
     assert not agent.state.closed
     effects = agent.tell(nm.Seen(ev.WorkerFailed(W0, 0, 5, ERROR, True, (StateCopy(5),))))
     assert not any(isinstance(effect, nm.End) for effect in effects)

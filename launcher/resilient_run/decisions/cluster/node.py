@@ -16,6 +16,8 @@ is counted from the time at which the renewal was *sent*, and the node stops a w
 is one exception. If the generation also has ranks on other nodes, these ranks still train with this
 node, so nobody has replaced it. Then the node continues until it sees a fault. But it does not
 continue for longer than `orphan_timeout_s`, because all of these nodes may be cut off together.
+The ranks of a node that is cut off alone get no error, and only wait. So it also counts as a fault
+if the agent of another node of the generation has been silent for as long as a lease lasts.
 
 If the ranks of a generation are all on this node, or if it sees a fault, the node *fences* itself:
 its workers leave the generation and keep their state. Workers that do not leave are killed. Without
@@ -274,6 +276,7 @@ def _renewed(state: NodeState, event: nm.Renewed, now_s: float) -> _Result:
     state = state.with_lease(ends_s=max(state.lease.ends_s, event.ends_s))
     if not was_ending or _is_ending(state, now_s):
         return state, [], ""
+    state = replace(state, said=state.said - {_trains_on_text(state.config)})
     deferred = state.lease.deferred
     state, effects, _ = _enter_if_due(state.with_lease(fenced=False, deferred=()), now_s)
     for effect in deferred:
@@ -940,19 +943,38 @@ def _fence_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Resul
         state = state.with_leadership(own_term=None)
         effects.append(nm.StepDown())
     generation = _generation_inside(state)
-    fault = isinstance(event, nm.Seen) and isinstance(event.event, _FAULTS)
+    fault = _fault_in(state, event)
     assert state.lease.ends_s is not None
     orphaned = now_s >= state.lease.ends_s + state.config.orphan_timeout_s
     if generation is None or not (_is_alone(state) or fault or orphaned):
+        if generation is not None and not state.lease.is_lost:  # else it registers again now
+            state, said, _ = _say_once(state, _trains_on_text(state.config))
+            effects += said
         why = "without a lease, the node continues to train, but does not lead"
         return (state, effects, why) if effects else None
     if fault:
-        reason = "a fault while the lease could not be renewed"
+        reason = f"{fault} while the lease could not be renewed"
     else:
         reason = "the lease is ending" if not orphaned else "without a lease for too long"
     by_s = state.lease.ends_s if _is_alone(state) else None
     state, more, _ = _fence(state, generation, reason, now_s, by_s)
     return state, effects + more, reason
+
+
+def _fault_in(state: NodeState, event: nm.NodeEvent) -> str:
+    """Say which fault of its generation this event shows to a node without a lease; "" if none."""
+    if isinstance(event, nm.PeersSilent) and (plan := state.plans.published) is not None:
+        for peer, silent_s in event.silent_s.items():
+            if silent_s >= state.config.ttl_s and peer.node in plan.nodes:
+                return f"no answer from node {peer.node}"
+    return "a fault" if isinstance(event, nm.Seen) and isinstance(event.event, _FAULTS) else ""
+
+
+def _trains_on_text(config: NodeConfig) -> str:
+    return (
+        "this node cannot renew its lease in the rendezvous. Its ranks go on until a fault, and "
+        f"for {config.orphan_timeout_s:g} s at most"
+    )
 
 
 def _fence(
