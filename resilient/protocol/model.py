@@ -788,7 +788,7 @@ class Config(Struct, frozen=True):
         max_deaths_per_slot: a slot is excluded after this number of deaths without a committed
             step.
         max_generations_without_progress: the job ends after this number of generations without a
-            committed step.
+            step above the highest one so far.
         interrupt_timeout_s: the least time that a rank has to leave its train function after an
             abort. The limit is three usual steps if that is longer.
         kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is

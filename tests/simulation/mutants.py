@@ -45,7 +45,7 @@ from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import node_test, policy
+from resilient_run.decisions.faults import node_test, policy, progress
 from resilient_run.decisions.faults.policy import FaultVerdict
 from resilient_run.decisions.job import (
     anomalies,
@@ -614,11 +614,18 @@ def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -
     return right(state)
 
 
-@mistake((DecisionDraft, "count_step"), seed=5)
-def forgets_that_a_step_was_made(
-    right: Callable[..., None], draft: DecisionDraft, step: int
-) -> None:
+@mistake((progress, "count_attempt"), seed=5)
+def forgets_that_a_step_was_made(right: Callable[..., Any], state: JobState, **_: Any) -> JobState:
     """A generation that has committed steps counts as one without progress."""
+    assert state.plan is not None
+    return replace(state, num_without_progress=state.plan.generation + 1)
+
+
+@mistake((progress, "has_new_step"), seed=0, family="endless")
+def takes_a_repeated_step_for_a_new_one(right: Callable[..., bool], state: JobState) -> bool:
+    """A job that returns by exactly one step after each death never ends."""
+    assert state.plan is not None
+    return right(state) or state.generation.step == state.plan.resume_point.step + 1
 
 
 @mistake((transitions._ADVANCE, Phase.RUNNING), seed=12)

@@ -9,6 +9,7 @@ from tests.simulation.test_cluster import FIRST_NEW_SEED, describe
 from tests.support.forms import nightly
 
 EXPECTED = {
+    "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
 }
 """For each family, the number of seeds by day, and the words that their traces must have."""

@@ -19,7 +19,7 @@ from resilient.protocol.model import Outcome, Phase, WaitKind
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.faults import policy
+from resilient_run.decisions.faults import progress
 from resilient_run.decisions.job import failover, machines, orders, recovery, transitions
 from resilient_run.decisions.members import placement, waits
 from resilient_run.decisions.state import JobState
@@ -80,7 +80,7 @@ def stop_without_the_rendezvous(patch: pytest.MonkeyPatch) -> None:
 @story(Outcome.DONE)
 def all_are_cut_off_after_a_return_to_an_older_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """A generation counts as one without progress if no rank is left to report its steps."""
-    patch.setattr(policy, "_may_be_ahead", lambda state: False)
+    patch.setattr(progress, "_may_be_ahead", lambda state: False)
 
 
 @story(Outcome.DONE)

@@ -252,13 +252,15 @@ class DecisionDraft:
         is known."""
         if not 0 < (persisted_step or 0) <= self.state.doubted_step:
             self.see_on_disk(persisted_step)
-        self.set(committed_step=max(self.state.committed_step, committed_step))
+        if committed_step > self.state.committed_step:  # see faults/progress.py
+            self.set(committed_step=committed_step, num_without_progress=0, repeated_step=0)
 
     def see_on_disk(self, step: int | None) -> None:
         """Note a step that is on disk, if it is newer than the known one."""
         known = self.state.persisted_step
         if step is not None and (known is None or step > known):
-            self.set(persisted_step=step, committed_step=max(self.state.committed_step, step))
+            self.set(persisted_step=step)
+            self.know(step)
 
     def count_step(self, step: int) -> None:
         """Note a step of the current generation, and reset what is counted until its first one."""
@@ -281,15 +283,14 @@ class DecisionDraft:
             skipped = joined_steps(state.precautions.skipped, spike.steps, spike.earlier)
             self.set(precautions=replace(state.precautions, skipped=skipped))
             self.set(roll_back=None, num_skips=state.num_skips + spike.is_new)
+            if spike.is_new:  # it may have come while the job repeated later steps
+                self.set(repeated_step=0)
             if spike.steps:
                 self.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
 
     def know_progress(self, joined: ev.NodeJoined) -> None:
-        """Note the newest step that a node knows of. If no other node has reported this step, it
-        counts as progress of the job."""
+        """Note the newest step that a node knows of."""
         step = max([joined.committed_step, *(report.step for report in joined.workers)])
-        if step > self.state.committed_step:
-            self.set(num_without_progress=0)
         self.know(step, joined.persisted_step)
 
     def time_ago(self, age_s: float | None) -> float | None:

@@ -246,7 +246,9 @@ class Durable(Struct, frozen=True, kw_only=True):
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
             If the job has skipped the code that has failed, the step is one that it never reaches.
         deaths: number of deaths of each slot since the last committed step.
-        num_without_progress: number of generations in a row that ended without a committed step.
+        num_without_progress: number of attempts in a row without progress; see faults/progress.py.
+        repeated_step: the highest step below `committed_step` at which an attempt has ended.
+            A new step and a roll-back reset it.
     """
 
     nodes: Mapping[str, int] = {}
@@ -293,6 +295,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
+    repeated_step: int = 0
 
 
 class NodeTest(Struct, frozen=True):

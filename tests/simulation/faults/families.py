@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tests.simulation.faults.endless import with_endless_fault
 from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
 
 Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
 """Takes a seed and a number of nodes, and returns a job and its faults."""
 
 FAMILIES: dict[str, tuple[Draw, str]] = {
+    "endless": (with_endless_fault, "a fault that comes whenever the job reaches one step"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
 }

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
 from resilient_run.decisions.cluster import node_messages as nm
+from tests.simulation.faults.endless import FORMS, EndlessFault
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
 from tests.simulation.show import show
 from tests.simulation.world.generation_model import error_of
@@ -251,6 +252,10 @@ class FaultInjector:
         self._cluster.machines.bugs[fault.kind] = (newest + 1, fault.arg % 2)
 
     _leak = _deadlock = _race = _crashbug
+
+    def _endless(self, fault: InjectedFault) -> None:
+        step = max(self._cluster.lineage.steps) + 1
+        self._cluster.machines.endless = EndlessFault(FORMS[fault.arg], step, fault.slot)
 
     def _wear(self, fault: InjectedFault) -> None:
         training = [its for _, its in self._cluster.living() if its.stage == "training"]

@@ -389,6 +389,8 @@ class GenerationModel:
         return False
 
     def _one_crashes(self) -> bool:
+        if (endless := self.cluster.machines.endless) and endless.hits(self):
+            return True
         for rank, process in sorted(self.ranks.items()):
             if process.acts and (status := self.cluster.machines.status_of(process, rank)):
                 process.exit_later(status, 0.0)

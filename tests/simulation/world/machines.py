@@ -11,6 +11,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import SIGKILL_STATUS, ErrorInfo, LinkResult, NodeResult, Plan
 
 if TYPE_CHECKING:
+    from tests.simulation.faults.endless import EndlessFault
     from tests.simulation.world.agent import SimulatedAgent
     from tests.simulation.world.cluster import Cluster
     from tests.simulation.world.processes import Process
@@ -34,6 +35,7 @@ class Machines:
         self._cluster = cluster
         self.broken: Counter[tuple[str, str]] = Counter()
         self.bugs: dict[str, tuple[int, int]] = {}
+        self.endless: EndlessFault | None = None
         self._killed_step = 0
         self._num_deaths: Counter[str] = Counter()
 

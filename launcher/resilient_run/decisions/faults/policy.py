@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Poison, Spike, WrongStep
+from resilient.protocol.anomalies import Poison, WrongStep
 from resilient.protocol.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
@@ -33,7 +33,7 @@ from resilient.protocol.model import (
 from resilient.protocol.ranks import from_spans, full, iterate
 from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import describe_status
-from resilient_run.decisions.faults import hangs
+from resilient_run.decisions.faults import hangs, progress
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
 
@@ -135,14 +135,20 @@ def judge(state: JobState) -> FaultVerdict:
             f"ranks still die at step {state.committed_step}, although a slot was excluded for "
             "this. So the cause is not the hardware, but for example too little memory",
         )
-    # After an exclusion, the next generation has other slots, and may succeed.
-    number = 0 if excluded else _num_without_progress(state, needs_new_process)
-    state = replace(counted, num_without_progress=number)
-    if number >= state.config.max_generations_without_progress:
+    state = progress.count_attempt(counted, is_excused=needs_new_process)
+    if excluded or _has_wrong_ranks(cause):  # the next generation has other slots, and may succeed
+        state = replace(state, num_without_progress=0)
+    if state.num_without_progress >= state.config.max_generations_without_progress:
         return _without_progress(state)
     state = replace(state, errors_seen=state.errors_seen | _places_of_cause(state))
     what = f"{cause.kind.value}, rank {cause.rank}" if cause else "interrupted"
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
+
+
+def _has_wrong_ranks(cause: Fault | None) -> bool:
+    """Return whether the root cause is a mismatch for which slots were excluded."""
+    mismatch = cause.error.mismatch if cause and cause.error else None
+    return mismatch is not None and bool(mismatch.wrong_ranks)
 
 
 def _without_excuse(state: JobState, fault: Fault) -> Fault:
@@ -371,41 +377,6 @@ def is_unexplained(state: JobState) -> bool:
     return cause is not None and cause.kind in kinds and not hangs.began(state.recovery.stacks)
 
 
-def _num_without_progress(state: JobState, needs_new_process: bool) -> int:
-    """Return the number of generations in a row without progress, including this one.
-
-    Args:
-        needs_new_process: an error has shown that the ranks need new processes. This costs one
-            generation. If the same error comes again, the generation counts as any other.
-    """
-    before, cause = state.num_without_progress, state.root_cause
-    if cause is not None and cause.kind is FaultKind.CORRUPTED:
-        if state.mismatch and state.mismatch.wrong_ranks:
-            return 0  # their slots are excluded
-        if _is_same_checkpoint(state):
-            return before + 1
-    if _may_be_ahead(state) or (state.generation.stepped and not _is_repeated(state)):
-        return 0
-    if state.generation.stepped and _is_catching_up(state):
-        return before
-    assert state.plan is not None
-    is_repeating = (
-        state.precautions.first_result != state.plan.resume_point.precautions.first_result
-    )
-    if cause is not None and isinstance(cause.anomaly, Spike):
-        return before  # `--max-skips` limits the roll-backs
-    if state.has_anomaly or is_repeating:
-        return before  # each step can be wrong only twice before the job draws a conclusion
-    return before + (not needs_new_process and not _has_ended_on_request(state))
-
-
-def _has_ended_on_request(state: JobState) -> bool:
-    """Return whether a node leaves, or a loader needs the next of its few ways."""
-    assert state.plan is not None
-    has_longer_way = state.precautions.way > state.plan.resume_point.precautions.way
-    return has_longer_way or bool(state.leaving_nodes & state.plan.nodes)
-
-
 def _is_crash(fault: Fault) -> bool:
     """Return whether a process has ended itself, by a signal such as SIGSEGV or with an exit code.
 
@@ -454,56 +425,6 @@ def is_too_full_to_recover(cause: Fault | None) -> bool:
     """
     error = None if cause is None else cause.error
     return error is not None and error.reentered and error.harm is Harm.MEMORY
-
-
-def _is_repeated(state: JobState) -> bool:
-    """Return whether the generation has only repeated steps, because it began from an older
-    checkpoint.
-
-    Such a generation counts as one without progress. Otherwise a job whose ranks all die at the
-    same step would return to the checkpoint for ever.
-    """
-    plan = state.plan
-    return (
-        plan is not None
-        and plan.resume_point.step < state.generation.reached_step - 1
-        and state.committed_step <= state.generation.reached_step
-    )
-
-
-def _is_catching_up(state: JobState) -> bool:
-    """Return whether the ranks still have steps that the generation has repeated, so that the next
-    one begins later."""
-    assert state.plan is not None
-    kept = choose_copies(state.held())
-    return kept is not None and kept.step > state.plan.resume_point.step
-
-
-def _may_be_ahead(state: JobState) -> bool:
-    """Return whether the generation may have committed more steps than the coordinator knows of.
-
-    A rank reports only its first step until it leaves the generation. So if all ranks are lost with
-    their nodes, they may have trained for hours since that report, or may still be training.
-    """
-    assert state.plan is not None
-    lost = {fault.rank for fault in state.recovery.faults if fault.kind is FaultKind.NODE_LOST}
-    may_have_trained = state.generation.stepped or bool(state.generation.ranks_possibly_training)
-    return may_have_trained and len(lost) == state.plan.world_size
-
-
-def _is_same_checkpoint(state: JobState) -> bool:
-    """Return whether the job returns to the same checkpoint as after the last mismatch.
-
-    A generation that only computes a verified step again knows of no earlier mismatch. It has made
-    no progress if the job had already reached its step.
-    """
-    assert state.plan is not None
-    resumed = state.plan.resume_point
-    if state.mismatch is None:
-        return False
-    if resumed.mismatch is None:
-        return resumed.step < state.mismatch.step <= state.generation.reached_step
-    return state.mismatch.verified_step <= resumed.step
 
 
 def explain(state: JobState, fault: Fault) -> Fault:

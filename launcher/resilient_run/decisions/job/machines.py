@@ -50,6 +50,7 @@ from resilient_run.decisions.faults.policy import (
     next_due_step,
     nodes_of_cause,
 )
+from resilient_run.decisions.faults.progress import has_new_step
 from resilient_run.decisions.job.orders import staff, wait_for_killed
 from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.membership import choose_members
@@ -360,8 +361,7 @@ def _count_fault(draft: DecisionDraft) -> None:
     """
     state, cause = draft.state, draft.state.root_cause
     nodes = nodes_of_cause(state)
-    has_progress = state.generation.stepped and state.committed_step > state.generation.reached_step
-    if not has_progress and not state.has_anomaly:
+    if not has_new_step(state) and not state.has_anomaly:
         return
     draft.set(last_counted=())
     if cause is None or cause.rank is None or len(nodes) != 1:

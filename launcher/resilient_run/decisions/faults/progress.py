@@ -1,0 +1,62 @@
+"""The count of the attempts without progress, with which a fault that always comes ends the job.
+
+**Progress is a step above the highest one so far.** A repeated step is none, however far the job
+has returned. `DecisionDraft.know` begins the count anew whenever it learns of such a step.
+
+A job may have to repeat hours of steps, and meets unrelated faults in this time. So the repeated
+steps have a highest one of their own, and the count also begins anew above that one. It cannot do
+so for ever, because this mark only rises, and stays below the highest step of the job.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.protocol.anomalies import Spike
+from resilient.protocol.model import FaultKind
+from resilient_run.decisions.state import JobState
+
+
+def has_new_step(state: JobState) -> bool:
+    """Return whether the highest step of the job has risen since the plan was published."""
+    return state.committed_step > state.generation.reached_step
+
+
+def count_attempt(state: JobState, *, is_excused: bool) -> JobState:
+    """Return the state in which the generation that has just ended is counted.
+
+    Args:
+        is_excused: the generation is no attempt, for a reason that cannot come for ever.
+    """
+    if has_new_step(state) or _may_be_ahead(state):
+        return replace(state, num_without_progress=0)
+    if is_excused or _has_ended_on_request(state):
+        return state
+    if state.repeated_step < state.generation.step < state.committed_step:
+        return replace(state, num_without_progress=0, repeated_step=state.generation.step)
+    return replace(state, num_without_progress=state.num_without_progress + 1)
+
+
+def _may_be_ahead(state: JobState) -> bool:
+    """Return whether the generation may have committed more steps than the coordinator knows of.
+
+    A rank reports only its first step until it leaves the generation. So if all ranks are lost with
+    their nodes, they may have trained for hours since that report, or may still be training.
+    """
+    assert state.plan is not None
+    lost = {fault.rank for fault in state.recovery.faults if fault.kind is FaultKind.NODE_LOST}
+    may_have_trained = state.generation.stepped or bool(state.generation.ranks_possibly_training)
+    return may_have_trained and len(lost) == state.plan.world_size
+
+
+def _has_ended_on_request(state: JobState) -> bool:
+    """Return whether the job itself has ended the generation. Each reason has its own limit."""
+    assert state.plan is not None
+    cause, now, planned = state.root_cause, state.precautions, state.plan.resume_point.precautions
+    return (
+        (cause is not None and isinstance(cause.anomaly, Spike))  # up to `--max-skips`
+        or state.has_anomaly  # a step is wrong only twice before the job draws a conclusion
+        or now.first_result not in (None, planned.first_result)  # the second run is the attempt
+        or now.way > planned.way  # a loader has only a few ways
+        or bool(state.leaving_nodes & state.plan.nodes)
+    )
