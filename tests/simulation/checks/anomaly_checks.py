@@ -69,6 +69,8 @@ class AnomalyChecks:
         since = cluster.lineage.poisoned.get(base)
         text = f"{name} continues with the poison of generation {since}"
         ensure(since is None or since > self._known, "poison is given up", text)
+        if cluster.roll_backs.checks.requests:  # that module checks the skips
+            return
         runs = plan.resume_point.precautions.skipped
         skipped = {step for first, last in runs for step in range(first, last + 1)}
         ensure(self._skipped <= skipped, "skips", f"{name} forgets one of {sorted(self._skipped)}")

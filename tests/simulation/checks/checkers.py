@@ -126,7 +126,9 @@ class Checks:
         self._check_members(plan)
         if record.archive is not None:
             self._excluded = self._excluded | record.archive.excluded
-        base = self._check_resume_point(plan, self.bases.get(last))
+        before = self.cluster.roll_backs.checks.on_plan(plan, self.bases.get(last))
+        self.cluster.arenas.check_plan(plan, before)
+        base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
         self.plans[generation] = plan
         self.bases[generation] = base
@@ -192,7 +194,7 @@ class Checks:
             process = self.cluster.processes[member.worker]
             held = [steps[content] for content in self.valid_copies(process, base)]
             held += [
-                s for s in [process.reported_persisted] if s and self.cluster.disk.is_intact(s)
+                s for s in [process.reported_persisted] if s and self.must_use_disk(s)
             ]
             newest = max([newest, *held, self.cluster.disk.newest() or -1])
             if process.stage != "gone":
@@ -223,7 +225,7 @@ class Checks:
         given = set()
         for rank in resume_point.source_ranks:
             process = self.cluster.processes[plan.members[rank].worker]
-            readable = self.continued(process.copies() + process.agent.memory, base)
+            readable = self.continued(process.copies() + process.agent.held, base)
             valid = [c for c in readable if steps[c] == resume_point.step]
             self.ensure(
                 bool(valid),
@@ -295,7 +297,7 @@ class Checks:
             f"reported step {step}",
         )
         self._check_others(plan, base, known)
-        return self.newest([c for p in processes for c in p.copies() + p.agent.memory], base)
+        return self.newest([c for p in processes for c in p.copies() + p.agent.held], base)
 
     def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
         """Check that the plan does not ignore a node with a newer copy, if the node has been there
@@ -338,8 +340,14 @@ class Checks:
 
     def trusted(self, process: Process) -> list[SimulatedCopy]:
         """Return the copies of a process, without those that an anomaly has put in doubt."""
-        doubted = self.anomaly_checks.doubted_generation
-        return [its for its in process.copies() if its.generation > doubted]
+        return list(filter(self.is_trusted, process.copies()))
+
+    def is_trusted(self, copy: SimulatedCopy) -> bool:
+        return copy.generation > self.anomaly_checks.doubted_generation
+
+    def must_use_disk(self, step: int) -> bool:
+        """Return whether this checkpoint is intact, and no roll-back gives it up."""
+        return self.cluster.disk.is_intact(step) and step <= self.cluster.roll_backs.checks.last_step
 
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
         """Return the whole states of a process that belong to the history of the job."""
@@ -522,6 +530,8 @@ class Checks:
         )
         self.outcome_checks.on_step(model)
         self.disk_checks.on_step(model)
+        if model.num_steps == 1:
+            self.cluster.roll_backs.checks.on_first_step(model.plan)
 
     def _has_just_thawed(self, model: GenerationModel) -> bool:
         """Return whether the generation is on a single machine that has just continued after it was
@@ -542,6 +552,7 @@ class Checks:
 
     def at_end(self) -> None:
         """Check that no process is left after all agents have heard that the job is over."""
+        self.cluster.roll_backs.checks.at_end()
         self.machine_checks.at_end()
         self.anomaly_checks.at_end()
         for worker, process in self.cluster.living():

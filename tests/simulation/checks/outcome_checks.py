@@ -122,6 +122,10 @@ class OutcomeChecks:
 
     def on_closed(self, closed: ch.Closed) -> None:
         outcome, config = closed.outcome, self.cluster.settings.config
+        if self.cluster.roll_backs.checks.explains(outcome):
+            return
+        if self.cluster.settings.is_calm and outcome is not Outcome.DONE:
+            self.checks.fail("a calm job is done", f"{outcome}: {closed.reason}")
         why = {
             Outcome.DONE: lambda: self._is_done() or self._succeeded_as_script(),
             Outcome.DRAINED: self._is_drained,

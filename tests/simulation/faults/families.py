@@ -9,12 +9,16 @@ from collections.abc import Callable
 
 from tests.simulation.faults.endless import with_endless_fault
 from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
+from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs
 
 Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
 """Takes a seed and a number of nodes, and returns a job and its faults."""
 
 FAMILIES: dict[str, tuple[Draw, str]] = {
     "endless": (with_endless_fault, "a fault that comes whenever the job reaches one step"),
+    "arenas": (with_arenas, "arenas, some of which have wrong checksums"),
+    "drains": (with_drains, "calls of `resilient drain`"),
+    "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
 }

@@ -9,6 +9,8 @@ whenever it reads them.
 
 from __future__ import annotations
 
+import dataclasses
+import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -17,6 +19,7 @@ from resilient.protocol.model import Slot
 from resilient_run.decisions.cluster import node_messages as nm
 from tests.simulation.faults.endless import FORMS, EndlessFault
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
+from tests.simulation.features.roll_backs import RollBackCall
 from tests.simulation.show import show
 from tests.simulation.world.generation_model import error_of
 
@@ -126,6 +129,22 @@ class FaultInjector:
         process = self._process(fault)
         if process is not None and not process.unkillable:
             process.exit_later(fault.arg, 0.0)
+
+    def _sigbus(self, fault: InjectedFault) -> None:
+        self._crash(dataclasses.replace(fault, arg=-int(signal.SIGBUS)))
+
+    def _scribble(self, fault: InjectedFault) -> None:
+        """Let a process write to its committed state, and die."""
+        process = self._process(fault)
+        if process is not None and not process.unkillable:
+            self._cluster.arenas.scribblers.add(process)
+            process.exit_later(-9, 0.0)
+
+    def _spike(self, fault: InjectedFault) -> None:
+        """Let one rank ask for a roll-back in the next step."""
+        steps = [process.step for _, process in self._cluster.living() if process.inside]
+        call = RollBackCall(max(steps, default=0) + 1, fault.node, fault.arg, fault.duration_s > 0)
+        self._cluster.roll_backs.calls.append(call)
 
     def _wipe(self, fault: InjectedFault) -> None:
         """Kill all processes that have a copy of the state. The agents survive."""
@@ -348,6 +367,7 @@ class FaultInjector:
         host = self._host(fault)
         if host is not None and host.agent is not None and not host.is_frozen:
             slot = Slot(host.name, fault.slot % host.num_slots)
+            self._cluster.arenas.distrust(host.agent, slot)
             host.agent.see(ev.HealthCheckFailed(slot, "bad memory"))
 
     def _ask(self, host: SimulatedHost, event: nm.NodeEvent, after_s: float) -> None:
@@ -370,6 +390,12 @@ class FaultInjector:
         spread_s = (0.1, 0.5, 5.0)[fault.arg % 3]
         for host in self._cluster.hosts:
             self._ask(host, nm.Signalled(15), self._cluster.rng.uniform(0.0, spread_s))
+
+    def _release(self, fault: InjectedFault) -> None:
+        """Run `resilient drain` on the node that the argument names."""
+        host = self._host(dataclasses.replace(fault, node=fault.arg))
+        if host is not None and host.agent is not None and not host.is_frozen:
+            self._cluster.drains.ask(host.agent, self._names(fault)[0], fault.duration_s)
 
     def _signal(self, fault: InjectedFault) -> None:
         """Send a signal to one agent: once, with an echo, or a second time on purpose."""

@@ -227,6 +227,9 @@ class Settings:
         steps_on_disk: the checkpoints that an earlier start of the job has left.
         reaction: what the script does at the notice of a stop. It "returns" on all ranks after the
             next step, "raises" an error, or "ignores" the notice. "": it gets no notice.
+        roll_back, resume_from: the values of these options, or 0.
+        has_arenas: a rank without a replica trains in an arena.
+        is_calm: see features/jobs.py.
         reads_rank: the script reads its rank before the train function.
         has_devices: each rank has a device of its own.
         has_one_fault: see `with_bad_machine`.
@@ -249,6 +252,10 @@ class Settings:
     restart_s: tuple[float, ...] = (1.0, 3.0, 3.0, 45.0)
     steps_on_disk: tuple[int, ...] = ()
     reaction: str = ""
+    roll_back: int = 0
+    resume_from: int = 0
+    has_arenas: bool = False
+    is_calm: bool = False
     reads_rank: bool = False
     has_devices: bool = False
     has_one_fault: bool = False

@@ -25,6 +25,7 @@ from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy
 
 if TYPE_CHECKING:
+    from tests.simulation.features.arenas import Orphan
     from tests.simulation.world.cluster import Cluster, SimulatedHost
 
 UNFIT_S = 3.0
@@ -46,7 +47,8 @@ class SimulatedAgent:
         self.processes: dict[Worker, Process] = {}
         # The complete memory checkpoints of this node, newest first, and the reported ones.
         self.memory: list[SimulatedCopy] = []
-        self.reported_memory: list[SimulatedCopy] = []
+        self.reported: list[SimulatedCopy] = []
+        self.orphans: list[Orphan] = []
         self.has_ended = False
         self.outcome: Outcome | None = None  # the outcome with which this node has ended
         self.is_dead = False
@@ -117,12 +119,31 @@ class SimulatedAgent:
             self.note(self.cluster.show(event))
             self.feed(nm.Seen(event))
 
+    @property
+    def held(self) -> list[SimulatedCopy]:
+        """The memory checkpoints and the orphans on which a plan may count."""
+        return self.memory + [orphan.copy for orphan in self.orphans]
+
+    @property
+    def reported_memory(self) -> list[SimulatedCopy]:
+        """Those of the reported ones on which a plan must count."""
+        checks, steps = self.cluster.checks, self.cluster.lineage.steps
+        last_step = self.cluster.roll_backs.checks.last_step
+        return [
+            copy
+            for copy in self.reported
+            if (checks.is_trusted(copy) if copy.is_arena else steps[copy.content] <= last_step)
+        ]
+
+    def poll_memory(self) -> None:
+        self.host.later(POLL_S, self.report_memory)
+
     def report_memory(self) -> None:
-        """Report the memory checkpoints if they have changed."""
-        if self.memory != self.reported_memory:
-            self.reported_memory = list(self.memory)
-            steps = self.cluster.lineage.steps
-            found = (copy.report(steps, "memory") for copy in self.memory)
+        """Report the memory checkpoints and the sealed orphans if they have changed."""
+        copies = self.memory + [orphan.copy for orphan in self.orphans if orphan.is_sealed]
+        if copies != self.reported:
+            self.reported = copies
+            found = (copy.report(self.cluster.lineage.steps, "memory") for copy in copies)
             self.see(ev.CheckpointsInMemory(self.name, tuple(found)))
 
     def measure_pace(self, generation: int) -> None:
@@ -299,8 +320,10 @@ class SimulatedAgent:
             case ev.Persist(worker):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(effect))
-            case ev.ScanCheckpoints(worker, damaged_steps):
-                self._with(worker, lambda process: process.scan_checkpoints(damaged_steps))
+            case ev.ScanCheckpoints(worker):
+                self._with(worker, lambda process: process.scan_checkpoints(effect))
+            case ev.AnswerRelease():
+                self.cluster.drains.answer(self, effect)
             case ev.RunNodeTest():
                 self.cluster.machines.test(self, effect)
             case ev.Close(workers):
@@ -310,7 +333,7 @@ class SimulatedAgent:
 
     def _abort(self, generation: int, workers: Sequence[Worker]) -> None:
         self._watched_hang = -1
-        self.host.later(POLL_S, self.report_memory)
+        self.poll_memory()
         for worker in workers:
             process = self.processes.get(worker)
             if process is not None and process.stage != "gone":

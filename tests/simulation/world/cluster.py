@@ -19,6 +19,9 @@ from resilient_run.decisions.state import Decision
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
+from tests.simulation.features.arenas import Arenas
+from tests.simulation.features.drains import Drains
+from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.show import settings_lines, show
 from tests.simulation.world.agent import SimulatedAgent
 from tests.simulation.world.disk import SimulatedDisk
@@ -145,6 +148,9 @@ class Cluster:
         self.bad_starts: Counter[tuple[str, int]] = Counter()
         self._models: dict[int, GenerationModel] = {}
         self.disk = SimulatedDisk(self)
+        self.arenas = Arenas(self)
+        self.drains = Drains(self)
+        self.roll_backs = SimulatedRollBacks(self)
         self.machines = Machines(self)
         self.numbers = Numbers(self)
         self.checks = Checks(self)
@@ -292,6 +298,7 @@ class Cluster:
                 for watch in host.agent.watches():
                     watch.behind()
         self.checks.on_change(change)
+        self.drains.on_change(change)
 
     def starts(self, process: Process) -> None:
         """Decide how a new process starts."""

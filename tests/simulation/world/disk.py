@@ -28,6 +28,7 @@ class SimulatedDisk:
     Attributes:
         contents: the state in the checkpoint of each step.
         damaged: the steps of those checkpoints whose files are wrong.
+        chosen_step: that of `--resume-from`, until the job has gone back to it; otherwise 0.
         first_written_s: when the first checkpoint was complete.
         num_errors: the storage fails for this many further generations or listings.
         num_failures: the number of generations and listings for which it has failed.
@@ -38,6 +39,7 @@ class SimulatedDisk:
         self._rng = Random(f"{cluster.seed}/storage")
         self.contents: dict[int, int] = {}
         self.damaged: set[int] = set()
+        self.chosen_step = cluster.settings.resume_from
         self.first_written_s = inf
         self.num_errors = 0
         self.num_failures = 0
@@ -70,9 +72,11 @@ class SimulatedDisk:
 
     # ------------------------------------------------------------ reading
 
-    def newest(self, without: tuple[int, ...] | set[int] = ()) -> int | None:
-        """Return the newest step in the listing, apart from these."""
-        return max((step for step in self.contents if step not in without), default=None)
+    def newest(self, without: tuple[int, ...] | set[int] = (), last: int | None = None) -> int | None:
+        """Return the newest step up to `last` from which a job would continue, apart from these."""
+        steps = (step for step in self.contents if self.chosen_step in (0, step))
+        steps = (step for step in steps if last is None or step <= last)
+        return max((step for step in steps if step not in without), default=None)
 
     def is_intact(self, step: int | None) -> bool:
         return step in self.contents and step not in self.damaged

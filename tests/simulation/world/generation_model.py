@@ -72,6 +72,11 @@ class GenerationModel:
     def rank_of(self, process: Process) -> int:
         return self._rank_of[process.worker]
 
+    def wants_alone(self, process: Process, copy: SimulatedCopy) -> bool:
+        """Return whether this rank, and no other one, trains the shard in this copy."""
+        wanted = self.shards[self.rank_of(process)], self._sharding_id
+        return (copy.shard, copy.sharding_id) == wanted and self.shards.count(copy.shard) == 1
+
     def is_over(self) -> bool:
         return self.is_broken and not any(process.inside for process in self.ranks.values())
 
@@ -155,6 +160,8 @@ class GenerationModel:
             return
         elif rank in resume_point.source_ranks:
             self._given[rank] = self.cluster.checks.assemble(self.plan, [process])
+            if not self.cluster.arenas.open(self, [process]):
+                return
         else:
             self._waiting.append(process)
             self._try_receive(process)
@@ -185,6 +192,8 @@ class GenerationModel:
         have_joined = all(process.stage == "joined" for process in ranks)
         if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
             given = self.cluster.checks.assemble(self.plan, ranks + donors)
+            if not self.cluster.arenas.open(self, ranks + donors):
+                return
             for process in ranks:
                 self._given[self.rank_of(process)] = given
                 self._soon(process, 0.3, self._restored)
@@ -221,6 +230,9 @@ class GenerationModel:
         given = self._given[rank]
         process.restored(SimulatedCopy(given.content, self.generation, *shard, given.sections))
         self.cluster.checks.on_restored(self, process)
+        steps = self.cluster.lineage.steps
+        self.cluster.arenas.sweep(process.agent, lambda copy: steps[copy.content] == process.step)
+        self.cluster.roll_backs.on_restored(self, given)
         process.finish_if_done()
         self._try_step()
 
@@ -261,7 +273,7 @@ class GenerationModel:
             return
         if self._some_pause() or self._begin_section():
             return
-        if self._awaits_copy() or self._finds_something():
+        if self._awaits_copy() or self.cluster.roll_backs.some_ask(self) or self._finds_something():
             return
         self._stall += 1
         self.num_steps += 1
@@ -424,8 +436,18 @@ class GenerationModel:
             return
         assert process.live is not None
         content = process.live.content
+
+        def write() -> None:
+            self._write(process, content)
+
+        def complete() -> None:
+            if write in process.writes:
+                process.writes.remove(write)
+                write()
+
         if not process.refuses(process.live):
-            process.later(self.cluster.rng.uniform(0.3, 3.0), lambda: self._write(process, content))
+            process.writes.append(write)
+            process.later(self.cluster.rng.uniform(0.3, 3.0), complete)
 
     def _write(self, process: Process, content: int) -> None:
         step = self.cluster.lineage.steps[content]

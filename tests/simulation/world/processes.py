@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.structs import replace
+
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import (
@@ -39,6 +41,7 @@ class SimulatedCopy(NamedTuple):
 
     Attributes:
         sections: the generation that has run each section after the step.
+        is_arena: it is in the arena of a process that has ended.
     """
 
     content: int
@@ -47,12 +50,13 @@ class SimulatedCopy(NamedTuple):
     num_shards: int = 1
     sharding_id: int = 0
     sections: tuple[int, ...] = ()
+    is_arena: bool = False
 
     def report(self, steps: list[int], source: SourceName) -> StateCopy:
         """Return what the leader learns of this copy."""
         return StateCopy(
             steps[self.content],
-            source,
+            "arena" if self.is_arena else source,
             self.generation,
             self.shard,
             self.num_shards,
@@ -107,6 +111,7 @@ class Process:
         self.step = 0
         self.persisted: int | None = None
         self.reported_persisted: int | None = None
+        self.writes: list[Callable[[], None]] = []  # each completes a checkpoint on disk
         self.progress_s = self.cluster.timeline.now_s
         self._next_plan: Plan | None = None
         self.computing = -1  # the generation in which it notices no broken collective
@@ -182,6 +187,7 @@ class Process:
         if self.stage == "gone":
             return
         self.stage = "gone"
+        self.cluster.arenas.leave_behind(self, status)
         self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
             self.model.lose(self, silent=False)
@@ -238,6 +244,8 @@ class Process:
         self.is_worn = False
         self._next_plan, self._rank_seen = None, plan.rank_of(self.worker)
         self.agent.note(f"{self.cluster.show(self.worker)} continues in a new process")
+        if self.live and self.live.num_shards > 1 and self.cluster.arenas.leave_behind(self):
+            self.live = None
 
         def restarted() -> None:
             if self.stuck or self.doomed:
@@ -260,6 +268,12 @@ class Process:
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
+        if plan.resume_point.precautions.spike:  # the rank waits for the writer of its node
+            for process in self.agent.processes.values():
+                while process.writes and process.acts:
+                    process.writes.pop(0)()
+        if self.cluster.roll_backs.checks.requests and (self.persisted or 0) > plan.resume_point.step:
+            self.persisted = None
         self.model.entered(self)
         if self.aborted >= plan.generation:
             self.later(0.001, self._leave)
@@ -314,6 +328,7 @@ class Process:
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
         if is_first:
             self._stepped = self.generation
+            self.cluster.arenas.sweep(self.agent, lambda copy: copy.generation >= self.generation)
             self.agent.measure_pace(self.generation)
         if self.leaving:
             self._leave()
@@ -348,7 +363,9 @@ class Process:
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
-        return tuple(label for label in self.readable() if label.source != "memory")
+        own = self.live, self.prepared
+        labels = (label for label, copy in self.readable().items() if copy in own)
+        return tuple(label for label in labels if label.source != "memory")
 
     def readable(self) -> dict[StateCopy, SimulatedCopy]:
         """Return the copies in the process and in the memory of its node, by their labels."""
@@ -356,7 +373,7 @@ class Process:
         found = {its.report(steps, "live"): its for its in self.copies()}
         if self.prepared is not None:
             found[self.prepared.report(steps, "prepared")] = self.prepared
-        return found | {its.report(steps, "memory"): its for its in self.agent.memory}
+        return found | {copy.report(steps, "memory"): copy for copy in self.agent.held}
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
@@ -492,13 +509,13 @@ class Process:
 
     # ------------------------------------------------------------ the disk
 
-    def scan_checkpoints(self, damaged_steps: tuple[int, ...]) -> None:
+    def scan_checkpoints(self, order: ev.ScanCheckpoints) -> None:
         def done() -> None:
             if self.cluster.disk.fails_to_list():
                 self.say(ev.Persisted(self.worker, None, "input/output error"))
                 return
             self.cluster.checks.disk_checks.on_scan()
-            self.persisted = self.cluster.disk.newest(damaged_steps)
+            self.persisted = self.cluster.disk.newest(order.damaged_steps, order.last_step)
             self.say(ev.Persisted(self.worker, self.persisted))
 
         self.later(self.cluster.rng.uniform(0.002, 0.05), done)
@@ -542,4 +559,8 @@ class Process:
     def _shards_for(self, order: ev.Persist) -> list[SimulatedCopy]:
         """Return the copies that the process would write."""
         readable = self.readable()
-        return [readable[label] for label in order.copies if label in readable]
+        for label, copy in list(readable.items()):
+            if copy.is_arena:  # the worker may have continued in a new process since its report
+                readable.setdefault(replace(label, source="live"), copy)
+        copies = (readable[label] for label in order.copies if label in readable)
+        return [copy for copy in copies if self.cluster.arenas.passes(self, copy)]

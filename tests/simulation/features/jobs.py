@@ -1,0 +1,109 @@
+"""The jobs that use arenas, `resilient drain` and roll-backs, with their faults.
+
+An even seed gives a *calm* job, which meets only the events of its feature. More is promised for
+such a job. An odd seed adds all other faults, and puts some of them just after these events.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from random import Random
+
+from msgspec.structs import replace
+
+from tests.simulation.faults.kinds import (
+    FOR_EVER_S,
+    HURT_S,
+    MESHES,
+    InjectedFault,
+    Settings,
+    _one,
+    draw_all,
+    settings,
+)
+
+Job = tuple[Settings, list[InjectedFault]]
+
+_FOLLOWERS = ("leader", "leader", "crash", "wipe", "power", "pause", "answers", "cutoff", "delay")
+
+
+def with_arenas(seed: int, num_nodes: int) -> Job:
+    """Return a job whose ranks train in arenas, and die."""
+    rng, chosen = Random(f"{seed}/arenas"), settings(seed, num_nodes)
+    chosen = dataclasses.replace(
+        chosen,
+        config=replace(chosen.config, makes_copies=True),
+        has_arenas=True,
+        has_devices=rng.random() < 0.5,
+        reads_rank=rng.random() < 0.2,
+        memory_steps=rng.choice([4, 10]),
+        parallel=rng.choice([None, MESHES[0], MESHES[0], *MESHES]),
+    )
+    kinds = ["crash", "wipe", "scribble", "sigbus", *["nan", "release", "health"] * (seed % 2)]
+    events = [_one(rng, rng.choice(kinds), at_s, num_nodes, 0.0) for at_s in _times_s(rng)]
+    return _with_faults(seed, rng, chosen, events, "scribble")
+
+
+def with_drains(seed: int, num_nodes: int) -> Job:
+    """Return a job whose operator takes nodes out. Some commands overlap, and some are given up."""
+    rng, chosen = Random(f"{seed}/drains"), settings(seed, num_nodes)
+    config = replace(chosen.config, min_nodes=rng.randint(1, chosen.config.max_nodes))
+    events = []
+    for at_s in _times_s(rng):
+        for after_s in rng.choice([(0.0,), (0.0, rng.uniform(0.0, 3.0))]):
+            event = _one(rng, "release", at_s + after_s, num_nodes, 0.0)
+            events.append(dataclasses.replace(event, duration_s=rng.choice([0.0, 0.0, 0.0, 1.0])))
+    return _with_faults(seed, rng, dataclasses.replace(chosen, config=config), events, "signal")
+
+
+def with_roll_backs(seed: int, num_nodes: int) -> Job:
+    """Return a job whose script calls `job.roll_back`. Some jobs also go back at their start."""
+    rng, chosen = Random(f"{seed}/roll-backs"), settings(seed, num_nodes)
+    persists = not chosen.memory_steps or rng.random() < 0.6
+    config = replace(chosen.config, persists=persists, makes_copies=True)
+    option = rng.choice(["", "", "roll_back", "resume_from"]) if persists else ""
+    chosen = dataclasses.replace(
+        chosen,
+        config=replace(config, max_skips=rng.choice([2, 10, 10])),
+        length=None,
+        has_arenas=rng.random() < 0.5,
+        checkpoint_steps=7 * persists,
+        steps_on_disk=(7, 14, 21) if option else (),
+        roll_back=rng.choice([3, 7, 10, 14, 15]) * (option == "roll_back"),
+        resume_from=rng.choice([7, 14]) * (option == "resume_from"),
+    )
+    events = []
+    for at_s in _times_s(rng):
+        for _ in range(rng.choice([1, 1, 2])):
+            arg, duration_s = rng.choice([0, 2, 5, 12]), rng.choice([0.0, FOR_EVER_S])
+            events.append(InjectedFault("spike", at_s, rng.randrange(9), 0, duration_s, arg))
+    if option and seed % 2:
+        events.append(_one(rng, rng.choice(_FOLLOWERS), 1.0, num_nodes, 1.0))
+    return _with_faults(seed, rng, chosen, events, "damage", "drain", "release", "orphans")
+
+
+def _times_s(rng: Random) -> list[float]:
+    """Return the times of the events. A calm job recovers from each one before the next."""
+    return [round(at_s + rng.uniform(0.0, 10.0), 3) for at_s in (15.0, 55.0, 95.0)]
+
+
+def _with_faults(
+    seed: int, rng: Random, chosen: Settings, events: list[InjectedFault], *followers: str
+) -> Job:
+    faults = list(events)
+    if seed % 2:
+        faults += draw_all(seed, chosen)
+        for event in events:
+            for kind in rng.choices([*_FOLLOWERS, *followers], k=rng.randint(0, 2)):
+                at_s = event.at_s + rng.uniform(0.0, 2 * chosen.step_s)
+                faults.append(_one(rng, kind, at_s, len(chosen.slots), 0.6))
+    else:
+        chosen = dataclasses.replace(
+            chosen,
+            config=replace(chosen.config, replace=True),
+            length=round(HURT_S / 2 / chosen.step_s),
+            restart_s=(1.0, 3.0),
+            sloppy=False,
+            is_calm=True,
+        )
+    return chosen, sorted(faults, key=lambda fault: fault.at_s)
