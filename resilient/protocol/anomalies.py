@@ -215,3 +215,21 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         """The skipped steps, with those of the roll-back in progress."""
         spike = self.spike
         return joined_steps(self.skipped, spike.steps, spike.earlier) if spike else self.skipped
+
+    def skipped_from(self, step: int) -> StepSpans:
+        """Return the skipped steps from this one on. Only a state can tell which earlier steps it
+        has left out."""
+        return tuple((max(first, step), last) for first, last in self.all_skipped if last >= step)
+
+    def missed_by(self, step: int, skipped: StepSpans) -> Spike | None:
+        """Return the request that takes a restored state back, if it has trained on a skipped step.
+
+        Args:
+            skipped: the steps that this state skips.
+        """
+        missed = tuple(
+            (first + next_run(skipped, first).stop * has_step(skipped, first), last)
+            for first, last in self.all_skipped
+            if not has_steps(skipped, ((first, last),))
+        )
+        return Spike(step, missed[0][0], missed, skipped, is_new=False) if missed else None

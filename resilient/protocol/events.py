@@ -425,10 +425,12 @@ class ReleaseRequested(Message, frozen=True):
     Attributes:
         name: the name of the node, or of its machine.
         asker: the node on which the command waits.
+        command: a random number, which tells the repeats of one command from a new command.
     """
 
     name: str
     asker: str
+    command: int
 
 
 class OrdersDelayed(Message, frozen=True):
@@ -775,13 +777,14 @@ class Release(Message, frozen=True):
 
 
 class AnswerRelease(Message, frozen=True):
-    """Answer the ReleaseRequested with this name and this asker.
+    """Answer the ReleaseRequested with the same values.
 
     refusal: why no node leaves, as a line for people; "" if the node is released.
     """
 
     name: str
     asker: str
+    command: int
     refusal: str = ""
 
 

@@ -513,10 +513,6 @@ class ResumePoint(Struct, frozen=True):
     def version(self) -> Version:
         return Version(self.step, self.num_sections)
 
-    @property
-    def skipped(self) -> StepSpans:
-        return self.precautions.all_skipped
-
     def is_in(self, state_copy: StateCopy) -> bool:
         """Return whether a copy in memory has this state, or a shard of it."""
         is_same = (state_copy.version, state_copy.sharding_id) == (self.version, self.sharding_id)

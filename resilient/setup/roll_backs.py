@@ -4,6 +4,9 @@
 and the decision of the leader ends with the job. So each generation reads these files, and repeats
 a request whose steps it does not skip. A file stays until a checkpoint on disk has its steps.
 
+**A state that has trained on a skipped step is taken back.** A node that was cut off may complete
+such a checkpoint late, and a new leader cannot always know whether rank 0 has set them aside.
+
 `--roll-back` is such a request, too. Rank 0 makes it when it has restored the newest checkpoint.
 """
 
@@ -109,8 +112,10 @@ class RollBacks:
             self.refuse(spike.step, problem)
             return None
         if self._directory and not self._point.precautions.is_at_limit:
-            with suppress(OSError):  # the report alone is enough, unless a fault comes now
+            try:
                 write_request(self._directory, spike)
+            except OSError as error:
+                say(f"a fault or a stop may undo the roll-back of step {spike.step}: {error}")
         return spike
 
     def unfinished(self) -> Spike | None:
@@ -120,7 +125,7 @@ class RollBacks:
             ConfigError: no checkpoint is old enough for `--roll-back`.
             CheckpointUnreadable: the storage has failed.
         """
-        skipped, found = self._protected.skipped, self._of_option()
+        skipped, found = self._protected.skipped, self._of_option() or self._missed()
         for path in Path(self._directory).glob(f"{_PREFIX}*.json") if self._directory else ():
             try:
                 spike = msgspec.json.decode(read_regular(path), type=Spike)
@@ -141,6 +146,13 @@ class RollBacks:
                 with suppress(OSError):
                     path.unlink()
         return found
+
+    def _missed(self) -> Spike | None:
+        spike = self._point.precautions.missed_by(self._point.step, self._protected.skipped.steps)
+        if spike and (problem := self._why_unreachable(spike)):
+            self.refuse(spike.step, problem)
+            return None
+        return spike
 
     def _of_option(self) -> Spike | None:
         options, step = self._options, self._point.step

@@ -139,7 +139,7 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        self.skipped.enter(resume_point.precautions.all_skipped)
+        self.skipped.enter(resume_point.precautions.skipped_from(resume_point.step))
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         self.memory.stop()
         self.release()

@@ -32,7 +32,7 @@ of each that is inside on these nodes (on all, if none is named).
     node n1 2 on=m1 listed needs-repair faults=2 usual=0.5 serves
                                  its machine, with its record; it serves the rendezvous
     cluster 3 2 machines         the nodes run on the machines m0, m1, m2
-    command n1                   `resilient drain n1` on node n0
+    command n1                   `resilient drain n1` on node n0. id=: a repeat has the same one
     drain 15 node=n1 unfit       the node leaves because of a health check
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
@@ -210,7 +210,7 @@ def show_effect(effect: ev.Effect) -> str:
             return f"clear {name}" + " and its faults" * with_faults
         case ev.CountFault(name, others, number):
             return f"{'count' if number > 0 else 'take back'} {name}, not {' '.join(others)}"
-        case ev.AnswerRelease(name, _, refusal):
+        case ev.AnswerRelease(name, _, _, refusal):
             return f"answer {name}: {refusal or 'it leaves'}"
         case ev.Release(node):
             return f"release {node}"
@@ -481,7 +481,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         float(line.options.get("spent", 0)),
         "bad" * ("unfit" in line.words),
     ),
-    "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE),
+    "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "time": lambda line, _: ev.TimePassed(),
 }
 

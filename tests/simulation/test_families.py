@@ -9,6 +9,9 @@ from tests.simulation.test_cluster import FIRST_NEW_SEED, describe
 from tests.support.forms import nightly
 
 EXPECTED = {
+    "arenas": (12, (" arena", "wrong checksums")),
+    "drains": (12, ("AnswerRelease", "stays, because")),
+    "roll-backs": (12, ("Spike", "SkipSteps")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
 }

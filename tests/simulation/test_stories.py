@@ -15,12 +15,22 @@ import pytest
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import Outcome, Phase, WaitKind
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
+from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
-from resilient_run.decisions.job import failover, machines, orders, recovery, transitions
+from resilient_run.decisions.job import (
+    coordinator,
+    failover,
+    machines,
+    orders,
+    recovery,
+    stop_requests,
+    transitions,
+)
 from resilient_run.decisions.members import placement, waits
 from resilient_run.decisions.state import JobState
 from tests.simulation import story as stories
@@ -52,6 +62,58 @@ def wrap(patch: pytest.MonkeyPatch, where: Any, name: str, wrong: Callable[..., 
     """Replace a function by a wrong one, which gets the right one as its first argument."""
     right = getattr(where, name)
     patch.setattr(where, name, lambda *args, **kwargs: wrong(right, *args, **kwargs))
+
+
+# ---------------------------------------------------------------- arenas, drains and roll-backs
+
+
+@story(Outcome.DONE)
+def an_arena_is_wrong_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """An arena counts as a checkpoint, so the job ends instead of beginning again."""
+    patch.setattr(coordinator, "has_checkpoint", bool)
+
+
+@story(Outcome.DONE)
+def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> None:
+    """The next plans count on the same arena, and the job blames its script."""
+    patch.setattr(coordinator, "_doubt_arenas", lambda draft: None)
+
+
+@story(Outcome.DONE)
+def a_drain_is_repeated_after_its_refusal(patch: pytest.MonkeyPatch) -> None:
+    """The repeat counts as a new command, so a node leaves that was said to stay."""
+
+    def note_answer(right: Any, draft: DecisionDraft, answer: ev.AnswerRelease) -> None:
+        right(draft, answer)
+        draft.set(answers=())
+
+    wrap(patch, stop_requests, "note_answer", note_answer)
+
+
+@story(Outcome.DONE)
+def two_commands_drain_one_node(patch: pytest.MonkeyPatch) -> None:
+    """Only the first command is answered. The other one fails, because the node is unknown."""
+
+    def answer(right: Any, draft: DecisionDraft, requests: Any, refusal: str) -> None:
+        right(draft, requests[:1], refusal)
+
+    wrap(patch, stop_requests, "_answer", answer)
+
+
+@story(Outcome.DONE)
+def the_leader_is_lost_while_the_ranks_go_back(patch: pytest.MonkeyPatch) -> None:
+    """A checkpoint with the spike counts as rolled back, because the plan skips its steps."""
+    patch.setattr(Precautions, "skipped_from", lambda self, step: self.all_skipped)
+
+
+@story(Outcome.NOT_SAVED)
+def all_ranks_are_lost_after_a_roll_back_on_a_full_disk(patch: pytest.MonkeyPatch) -> None:
+    """The new leader forgets the roll-back, and no file has the request."""
+
+    def inherited(right: Any, *arguments: Any) -> JobState:
+        return replace(right(*arguments), roll_back=None)
+
+    wrap(patch, failover, "_inherited", inherited)
 
 
 # ---------------------------------------------------------------- nodes that are cut off

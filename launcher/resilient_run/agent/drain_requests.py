@@ -9,6 +9,7 @@ waits.
 from __future__ import annotations
 
 import asyncio
+import secrets
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -34,7 +35,7 @@ class DrainRequests:
     def __init__(self, directory: str, node: str, see: Callable[[ev.Event], None]) -> None:
         self._socket = OwnSocket(directory, SOCKET_NAME, self._accept)
         self._node, self._see = node, see
-        self._clients: dict[socket.socket, str] = {}  # each with the name that it has sent
+        self._clients: dict[socket.socket, int] = {}  # each with the number of its command
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -51,11 +52,12 @@ class DrainRequests:
             line = await loop.sock_recv(client, 1024)
             if not line.endswith(b"\n"):
                 return
-            name = self._clients[client] = line[:-1].decode(errors="replace")
+            name = line[:-1].decode(errors="replace")
+            command = self._clients[client] = secrets.randbits(53)
             is_gone = loop.create_task(loop.sock_recv(client, 1))
             try:
                 while client in self._clients and not is_gone.done():
-                    self._see(ev.ReleaseRequested(name, self._node))
+                    self._see(ev.ReleaseRequested(name, self._node, command))
                     await asyncio.wait([is_gone], timeout=REPEAT_S)
             finally:
                 self._clients.pop(client, None)
@@ -63,8 +65,8 @@ class DrainRequests:
                 await asyncio.gather(is_gone, return_exceptions=True)
 
     def answer(self, answer: ev.AnswerRelease) -> None:
-        """Send the answer of the leader to the clients that wait for it."""
-        for client in [its for its, name in self._clients.items() if name == answer.name]:
+        """Send the answer of the leader to the client that waits for it."""
+        for client in [key for key, command in self._clients.items() if command == answer.command]:
             del self._clients[client]
             with suppress(OSError):
                 client.send(msgspec.json.encode(answer) + b"\n")

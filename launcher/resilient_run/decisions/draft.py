@@ -271,9 +271,9 @@ class DecisionDraft:
             self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
             self.set(precautions=replace(self.state.precautions, way=0))
             self.why(f"step {step - 1} is committed in this generation")
-            self._end_roll_back()
+            self.end_roll_back()
 
-    def _end_roll_back(self) -> None:
+    def end_roll_back(self) -> None:
         """Record the skipped steps of the roll-back with which this generation has begun."""
         state = self.state
         if state.roll_back is None or state.plan is None:

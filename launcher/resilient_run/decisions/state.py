@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Precautions, Spike
-from resilient.protocol.events import Effect
+from resilient.protocol.events import AnswerRelease, Effect, ReleaseRequested
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     INSIDE,
@@ -71,6 +71,10 @@ class WorkerState(Struct, frozen=True):
     def may_hold(self) -> bool:
         """Whether the worker has a copy of the state, or may still report one."""
         return bool(self.state_copies) or self.status in INSIDE
+
+
+def has_checkpoint(state_copies: tuple[StateCopy, ...]) -> bool:
+    return any(state_copy.distance for state_copy in state_copies)
 
 
 def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
@@ -195,7 +199,8 @@ class Durable(Struct, frozen=True, kw_only=True):
             state.
         released_nodes: those of the leaving nodes that may end now.
         release_requests: the nodes that only `resilient drain` has asked to leave, each with the
-            name and the asker of the request. They stay if the job comes to need them.
+            commands that wait. They stay if the job comes to need them.
+        answers: the newest ones to `resilient drain`. A request may be repeated after its answer.
         serving_node: the node whose agent serves the rendezvous; "" if none does.
         excluded: slots that must not get a rank.
         unhealthy: excluded slots that a health check has excluded.
@@ -258,7 +263,8 @@ class Durable(Struct, frozen=True, kw_only=True):
     drain_requested_nodes: frozenset[str] = frozenset()
     leaving_nodes: frozenset[str] = frozenset()
     released_nodes: frozenset[str] = frozenset()
-    release_requests: Mapping[str, tuple[str, str]] = {}
+    release_requests: Mapping[str, tuple[ReleaseRequested, ...]] = {}
+    answers: tuple[AnswerRelease, ...] = ()
     serving_node: str = ""
     excluded: frozenset[Slot] = frozenset()
     unhealthy: frozenset[Slot] = frozenset()
@@ -504,6 +510,11 @@ class JobState(Durable, frozen=True):
     def has_trained(self) -> bool:
         """Whether this start of the job has committed a step."""
         return bool(self.resumed_from) and self.committed_step > self.resumed_from[0][1].step
+
+    @property
+    def has_memory_checkpoint(self) -> bool:
+        """Whether a node has one. An arena is none, because the next step overwrites it."""
+        return any(map(has_checkpoint, self.in_memory.values()))
 
     @property
     def has_anomaly(self) -> bool:

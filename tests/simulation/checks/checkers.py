@@ -193,9 +193,7 @@ class Checks:
         for member in plan.members:
             process = self.cluster.processes[member.worker]
             held = [steps[content] for content in self.valid_copies(process, base)]
-            held += [
-                s for s in [process.reported_persisted] if s and self.must_use_disk(s)
-            ]
+            held += [s for s in [process.reported_persisted] if s and self.must_use_disk(s)]
             newest = max([newest, *held, self.cluster.disk.newest() or -1])
             if process.stage != "gone":
                 surest = max([surest, *held])
@@ -347,7 +345,9 @@ class Checks:
 
     def must_use_disk(self, step: int) -> bool:
         """Return whether this checkpoint is intact, and no roll-back gives it up."""
-        return self.cluster.disk.is_intact(step) and step <= self.cluster.roll_backs.checks.last_step
+        return (
+            self.cluster.disk.is_intact(step) and step <= self.cluster.roll_backs.checks.last_step
+        )
 
     def valid_copies(self, process: Process, base: int | None) -> list[int]:
         """Return the whole states of a process that belong to the history of the job."""

@@ -105,7 +105,9 @@ class DiskChecks:
         disk, promise = self.cluster.disk, "no training is discarded"
         wrong = sorted(set(point.damaged_steps) - self._found_damaged)
         self.checks.ensure(not wrong, promise, f"{name} takes {wrong} for damaged")
-        skipped = [step for step in self._unread if step > point.step and self.checks.must_use_disk(step)]
+        skipped = [
+            step for step in self._unread if step > point.step and self.checks.must_use_disk(step)
+        ]
         self.checks.ensure(not skipped, promise, f"{name} skips {skipped}, which is intact")
         if point.kind is ResumeKind.INITIAL:
             # A write that was under way may be completed after the job has looked at the disk.
@@ -157,7 +159,9 @@ class DiskChecks:
             return "last write", "the job gives up, although it has time for another attempt"
         if outcome is Outcome.UNREADABLE and its.scanner is None and disk.num_failures < 2:
             return "legitimate end", f"unreadable after {disk.num_failures} errors of the storage"
-        if outcome is Outcome.MISCONFIGURED and not self.cluster.roll_backs.checks.explains(outcome):
+        if outcome is Outcome.MISCONFIGURED and not self.cluster.roll_backs.checks.explains(
+            outcome
+        ):
             # A write that was under way may be completed after the job has looked at the disk.
             intact = [step for step in disk.contents if step < max(its.damaged, default=inf)]
             if any(map(disk.is_intact, intact)) or not self._found_damaged:

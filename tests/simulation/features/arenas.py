@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from resilient.protocol.model import ErrorInfo, Plan, Slot
 from resilient.protocol.ranks import bit
 from resilient.protocol.resume_point import choose_copies
+from resilient_run.decisions.job.coordinator import MISSING_COPY
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.processes import Process, SimulatedCopy
 
 FIRST_SEALED_STEP = 2
-MISSING = ErrorInfo("resilient.errors.CheckpointMissing", "train.py:5 in main")
+MISSING = ErrorInfo(MISSING_COPY, "train.py:5 in main")
 
 
 @dataclass
@@ -108,7 +109,9 @@ class Arenas:
         for shard in choice.copies if choice else ():
             assert choice is not None
             givers = choice.givers(shard).items()
-            arenas = {readers[i]: offers[i][label] for i, label in givers if label.source == "arena"}
+            arenas = {
+                readers[i]: offers[i][label] for i, label in givers if label.source == "arena"
+            }
             if not arenas:
                 continue
             heirs = [p for p in arenas if p in ranks and model.wants_alone(p, arenas[p])]

@@ -33,7 +33,6 @@ class Command:
     """
 
     name: str
-    asker: SimulatedAgent
     target: SimulatedAgent | None
     refusal: str | None = None
     waits: bool = True
@@ -52,9 +51,9 @@ class Drains:
         """Run the command on a node. The operator gives up after this time, unless it is 0."""
         cluster, known = self._cluster, self._cluster.store.nodes.get(name)
         target = cluster.agents[known.lease.incarnation] if known else None
-        command = Command(name, asker, None if target in self._released else target)
+        command = Command(name, None if target in self._released else target)
         self._commands.append(command)
-        request = ev.ReleaseRequested(name, asker.name)
+        request = ev.ReleaseRequested(name, asker.name, len(self._commands) - 1)
 
         def repeat(num_repeats: int, num_states: int) -> None:
             if not (command.waits and asker.runs):
@@ -79,11 +78,11 @@ class Drains:
             if host.is_up
         )
 
-    def answer(self, asker: SimulatedAgent, answer: ev.AnswerRelease) -> None:
-        for command in self._commands:
-            if command.waits and (command.asker, command.name) == (asker, answer.name):
-                command.waits, command.refusal = False, answer.refusal
-                self._check_answer(command)
+    def answer(self, answer: ev.AnswerRelease) -> None:
+        command = self._commands[answer.command]
+        if command.waits:
+            command.waits, command.refusal = False, answer.refusal
+            self._check_answer(command)
 
     # ------------------------------------------------------------ the checks
 
@@ -118,6 +117,9 @@ class Drains:
         cluster, name = self._cluster, f"plan {plan.generation}"
         for member in plan.members:
             is_gone = cluster.processes[member.worker].agent in self._gone
+            is_gone &= (
+                member.rank not in plan.resume_point.source_ranks
+            )  # it hands over a last copy
             self._ensure(not is_gone, f"{name} needs {member.slot.node}, which was said to leave")
         if cluster.settings.is_calm:
             step = max(cluster.lineage.steps)

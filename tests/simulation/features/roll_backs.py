@@ -76,7 +76,9 @@ class SimulatedRollBacks:
                 self.calls.remove(call)
             is_due = process.inside and not has_step(skipped, step)
             if is_due and self._can_reach(process, point, spike):
-                if not point.precautions.is_at_limit and not self._cluster.disk.is_full:
+                if self._cluster.disk.is_full:
+                    self.checks.has_warned = True
+                elif not point.precautions.is_at_limit:
                     self._files_of(process).append(replace(spike, is_new=False))
                 self._report(process, spike)
         return model.is_broken
@@ -87,7 +89,8 @@ class SimulatedRollBacks:
         is_on_disk = point.kind is ResumeKind.DISK
         maker = cluster.lineage.generations[given.content] if is_on_disk else given.generation
         loaded = self.skipped[maker]
-        skipped = self.skipped[model.generation] = joined_steps(point.skipped, loaded)
+        skipped = joined_steps(point.precautions.skipped_from(point.step), loaded)
+        self.skipped[model.generation] = skipped
         if not (self.must_go_back or self.checks.requests):
             return
         ranks = [process for _, process in sorted(model.ranks.items())]
@@ -113,13 +116,18 @@ class SimulatedRollBacks:
         self, process: Process, point: ResumePoint, skipped: StepSpans, on_disk: StepSpans
     ) -> None:
         files, found = self._files_of(process), []
-        if self.must_go_back:
+        if self.must_go_back and point.is_start:
             first = max(point.step - self._cluster.settings.roll_back, 0)
             found.append(Spike(point.step, first, ((first, point.step - 1),), skipped, False))
             if not self._can_reach(process, point, found[0]):
                 self.checks.is_refused = True
                 process.leave_with(ErrorInfo(CONFIG_ERROR, "train.py:5 in main", "--roll-back"))
                 return
+        elif missed := point.precautions.missed_by(point.step, skipped):
+            if self._can_reach(process, point, missed):
+                found.append(missed)
+            else:
+                self.checks.on_given_up(missed.target)
         for spike in list(files):
             if has_steps(skipped, spike.steps):
                 if has_steps(on_disk, spike.steps):
@@ -140,6 +148,7 @@ class RollBackChecks:
         requests: all that ranks have reported.
         last_step: the job need not keep a later checkpoint, because it is to go back.
         is_refused: no checkpoint is old enough for `--roll-back`.
+        has_warned: a rank has said that it could not store a request, so a stop may undo it.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -147,6 +156,7 @@ class RollBackChecks:
         self.requests: list[Spike] = []
         self.last_step: float = inf
         self.is_refused = False
+        self.has_warned = False
         self._owed: list[Spike] = []  # the requests that the job has stored or fulfilled
         self._num_made = 0  # of the roll-backs that count against `--max-skips`
         self._unreachable_step = -1
@@ -232,5 +242,6 @@ class RollBackChecks:
         generation = cluster.lineage.generations[content]
         files = () if cluster.outcome is Outcome.DONE else roll_backs.files[None]
         is_complete = all(has_steps(roll_backs.skipped[generation], file.steps) for file in files)
+        is_complete &= cluster.outcome is Outcome.DONE or not self.has_warned
         if is_complete and cluster.outcome in (Outcome.DONE, Outcome.DRAINED):
             self._check_state(f"the checkpoint of step {step}", content, generation, self._owed)

@@ -323,7 +323,7 @@ class SimulatedAgent:
             case ev.ScanCheckpoints(worker):
                 self._with(worker, lambda process: process.scan_checkpoints(effect))
             case ev.AnswerRelease():
-                self.cluster.drains.answer(self, effect)
+                self.cluster.drains.answer(effect)
             case ev.RunNodeTest():
                 self.cluster.machines.test(self, effect)
             case ev.Close(workers):

@@ -72,7 +72,9 @@ class SimulatedDisk:
 
     # ------------------------------------------------------------ reading
 
-    def newest(self, without: tuple[int, ...] | set[int] = (), last: int | None = None) -> int | None:
+    def newest(
+        self, without: tuple[int, ...] | set[int] = (), last: int | None = None
+    ) -> int | None:
         """Return the newest step up to `last` from which a job would continue, apart from these."""
         steps = (step for step in self.contents if self.chosen_step in (0, step))
         steps = (step for step in steps if last is None or step <= last)

@@ -272,7 +272,10 @@ class Process:
             for process in self.agent.processes.values():
                 while process.writes and process.acts:
                     process.writes.pop(0)()
-        if self.cluster.roll_backs.checks.requests and (self.persisted or 0) > plan.resume_point.step:
+        if (
+            self.cluster.roll_backs.checks.requests
+            and (self.persisted or 0) > plan.resume_point.step
+        ):
             self.persisted = None
         self.model.entered(self)
         if self.aborted >= plan.generation:

@@ -68,7 +68,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.HealthNoted("n0", "host.shm", "warn", "host.shm: 64.0 MiB of 64.0 MiB free"),
         ev.Persisted(W0, 5),
         ev.DrainRequested(15),
-        ev.ReleaseRequested("n0", "n0"),
+        ev.ReleaseRequested("n0", "n0", 1),
         ev.OrdersDelayed(4.0),
         ev.TimePassed(),
         ev.Alike(ev.WorkerInterrupted(W0, 0, 5, LIVE), ((0, 1),)),

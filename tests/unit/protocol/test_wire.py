@@ -208,7 +208,7 @@ EFFECTS: list[ev.Effect] = [
     ev.Release("n1", "asked to leave"),
     ev.MoveRanks("moving rank 1"),
     ev.SkipSteps(((7, 7), (20, 24)), "a gradient was not finite"),
-    ev.AnswerRelease("n1", "n0", "it stays"),
+    ev.AnswerRelease("n1", "n0", 1, "it stays"),
     ev.ListMachine("m1", "no link"),
     ev.ClearMachine("m1"),
     ev.CountFault("m1", ("m0", "m2")),

@@ -68,6 +68,7 @@ class LeaderState(Struct, frozen=True):
         managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason.
         scripts_go_on: that leader has let the scripts run their code after the training.
+        answers: those that older leaders have given to `resilient drain`.
         backlog: reports that came before every node had reported its workers. They end with the
             incarnation of their node.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
@@ -91,6 +92,7 @@ class LeaderState(Struct, frozen=True):
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
     scripts_go_on: bool = False
+    answers: tuple[ev.AnswerRelease, ...] = ()
     backlog: tuple[ch.Reported, ...] = ()
     job: JobState | None = None
     queue: tuple[Record, ...] = ()
@@ -443,6 +445,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
     for effect in change.effects:
         if isinstance(effect, ev.StartWorker):
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
+        elif isinstance(effect, ev.AnswerRelease):
+            turn.set(answers=(*turn.state.answers, effect))
         elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))
             turn.set(scripts_go_on=isinstance(effect, ev.Close))
@@ -534,6 +538,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         state.ended,
         tuple(sorted(state.dead.items())),
         state.scripts_go_on,
+        answers=state.answers,
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)
     turn.took_over = (resumed.state, inputs)

@@ -130,8 +130,15 @@ from resilient_run.decisions.job.script import avoid_node, stop_script
 from resilient_run.decisions.job.stop_requests import handle_command, handle_request, release_asked
 from resilient_run.decisions.job.transitions import advance, is_held_outside
 from resilient_run.decisions.members.membership import excluded_ranks
-from resilient_run.decisions.state import Decision, JobState, WorkerState, unranked_state_of
+from resilient_run.decisions.state import (
+    Decision,
+    JobState,
+    WorkerState,
+    has_checkpoint,
+    unranked_state_of,
+)
 
+MISSING_COPY = "resilient.errors.CheckpointMissing"
 LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
@@ -242,7 +249,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
                 draft.count_step(report.step)
     draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
-    draft.set(is_young=draft.state.is_young and not event.in_memory)
+    draft.set(is_young=draft.state.is_young and not has_checkpoint(event.in_memory))
     _ask_for_mesh(draft, event.parallel)
     roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
@@ -402,7 +409,7 @@ def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
 def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
-    draft.set(is_young=draft.state.is_young and not event.state_copies)
+    draft.set(is_young=draft.state.is_young and not has_checkpoint(event.state_copies))
 
 
 def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
@@ -612,6 +619,8 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     draft.fault(event.kind, event.worker, event.step, error=event.error)
     if event.error.checkpoint is not None:
         _doubt_disk(draft, event.error.checkpoint)
+    if event.error.type_name == MISSING_COPY:
+        _doubt_arenas(draft)
     if event.error.ends_process:
         draft.kill([event.worker], LOST_DEVICE, ENDS_WITHIN_S)
     if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
@@ -620,6 +629,19 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
         # later.
         what = "a collective was interrupted" if event.in_collective else event.error.type_name
         abort(draft, f"rank {draft.state.rank_of(event.worker)}: {what}")
+
+
+def _doubt_arenas(draft: DecisionDraft) -> None:
+    """Forget the arenas that donors were to read, because a rank has not got its state.
+
+    A donor leaves out an arena with wrong checksums. A node with ranks reports this before they
+    leave. The report of another node may come after the next plan, which would then fail again.
+    """
+    plan, in_memory = draft.state.plan, dict(draft.state.in_memory)
+    assert plan is not None
+    for node in ({worker.node for worker, _ in plan.donors} & in_memory.keys()) - plan.nodes:
+        in_memory[node] = tuple(copy for copy in in_memory[node] if copy.distance)
+    draft.set(in_memory=in_memory)
 
 
 def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:

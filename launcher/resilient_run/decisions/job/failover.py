@@ -32,6 +32,7 @@ from resilient.protocol.ranks import from_ranks
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import close
+from resilient_run.decisions.job.stop_requests import note_answer
 from resilient_run.decisions.state import (
     Durable,
     GenerationState,
@@ -73,6 +74,7 @@ class FailoverInputs(Struct, frozen=True):
             valid.
         scripts_go_on: that leader has let the scripts run their code after the training.
         dead: nodes whose processes are known to be gone, each with its incarnation.
+        answers: those that older leaders have given to `resilient drain` since that plan.
     """
 
     published: Published | None
@@ -83,6 +85,7 @@ class FailoverInputs(Struct, frozen=True):
     ended: tuple[Outcome, str] | None = None
     dead: tuple[tuple[str, int], ...] = ()
     scripts_go_on: bool = False
+    answers: tuple[ev.AnswerRelease, ...] = ()
 
     @property
     def is_beginning(self) -> bool:
@@ -111,6 +114,8 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     numbers = [report.worker.number for joined in inventories for report in joined.workers]
     draft = DecisionDraft(state, now_s)
     draft.set(next_number=max([*numbers, state.next_number - 1, inputs.newest_worker]) + 1)
+    for answer in inputs.answers:
+        note_answer(draft, answer)
     lost: list[ev.Event] = []
     if plan is not None:
         _see_workers(draft, plan, reports, backlog, has_ended=ended is not None)
@@ -119,7 +124,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
             # No remaining rank knows whether the last generation has committed a step. If it has,
             # the earlier faults must not count any more.
             draft.set(deaths={}, errors_seen=frozenset(), damaged_steps=())
-            draft.set(roll_back=None)  # the ranks ask again if it is not complete
+            draft.end_roll_back()  # the ranks ask again if it is not complete
             draft.set_generation(stepped=True, commit_status_unknown=True)
     draft.set(unreachable_nodes=_unreachable(state, here, dead))
     if draft.state.unreachable_nodes:  # they may have the newest state, so wait for them anew

@@ -544,7 +544,7 @@ def _has_had_no_copy(state: JobState) -> bool:
     assert state.plan is not None
     lost = {its.worker.node for its in state.recovery.faults if its.kind is FaultKind.NODE_LOST}
     has_witness = bool(state.plan.nodes & (state.nodes.keys() - lost))
-    has_had_copy = state.doubts_disk or any(state.in_memory.values())
+    has_had_copy = state.doubts_disk or state.has_memory_checkpoint
     return state.config.makes_copies and state.is_young and has_witness and not has_had_copy
 
 
@@ -714,7 +714,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     was_young = state.is_young and point.kind is ResumeKind.MEMORY
     draft.set(
         is_young=(point.kind is ResumeKind.INITIAL or was_young)
-        and not any(state.in_memory.values()),
+        and not state.has_memory_checkpoint,
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
         mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),

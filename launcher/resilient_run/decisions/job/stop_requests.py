@@ -17,7 +17,8 @@ If no other copy and no checkpoint is left while the node is still there, it get
 generation, and then begins again with the first step (`KeepNodes` in recovery.py).
 
 `resilient drain` never stops the job. Its request is refused if the job cannot continue without the
-node. If a fault makes this so before the third step, the node stays.
+node. If a fault makes this so before the third step, the node stays. A command has only one answer,
+even if a repeat of its request comes later, or reaches another leader.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import too_few
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import Drain, Ending, JobState
+
+MAX_ANSWERS = 100
 
 
 def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
@@ -61,6 +64,9 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
 def handle_command(draft: DecisionDraft, event: ev.ReleaseRequested) -> None:
     """Let the node leave that `resilient drain` names, or answer why it stays."""
     state, name = draft.state, event.name
+    if given := [answer for answer in state.answers if answer.command == event.command]:
+        draft.do(given[0])
+        return
     on_machine = [node for node, its in state.machines.items() if its.name == name]
     nodes = [name] if name in state.nodes else sorted(state.nodes.keys() & on_machine)
     if not nodes:
@@ -70,15 +76,38 @@ def handle_command(draft: DecisionDraft, event: ev.ReleaseRequested) -> None:
     elif nodes[0] in state.released_nodes:
         refusal = ""
     elif nodes[0] in state.drain_requested_nodes:
-        return  # a repeated request gets its answer when the node is released
+        waiting = state.release_requests.get(nodes[0])
+        if waiting and event not in waiting:
+            draft.set(release_requests={**state.release_requests, nodes[0]: (*waiting, event)})
+        return  # it gets its answer when the node is released
     elif why := _why_it_stays(state, nodes[0]):
         refusal = f"node {nodes[0]} stays, because {why}"
     else:
-        draft.set(release_requests={**state.release_requests, nodes[0]: (name, event.asker)})
+        draft.set(release_requests={**state.release_requests, nodes[0]: (event,)})
         draft.set(drain_requested_nodes=state.drain_requested_nodes.union(nodes))
         draft.why(f"node {nodes[0]} was asked to leave by resilient drain")
         return
-    draft.do(ev.AnswerRelease(name, event.asker, refusal))
+    _answer(draft, (event,), refusal)
+
+
+def _answer(draft: DecisionDraft, requests: tuple[ev.ReleaseRequested, ...], refusal: str) -> None:
+    for request in requests:
+        draft.do(answer := ev.AnswerRelease(request.name, request.asker, request.command, refusal))
+        note_answer(draft, answer)
+
+
+def note_answer(draft: DecisionDraft, answer: ev.AnswerRelease) -> None:
+    """Keep an answer of this leader or of an older one. After a refusal, the node stays."""
+    state, request = draft.state, ev.ReleaseRequested(answer.name, answer.asker, answer.command)
+    if answer not in state.answers:
+        draft.set(answers=(*state.answers, answer)[-MAX_ANSWERS:])
+    if answer.refusal:
+        nodes = {node for node, waiting in state.release_requests.items() if request in waiting}
+        draft.set(
+            release_requests=without(state.release_requests, nodes),
+            drain_requested_nodes=state.drain_requested_nodes - nodes,
+            leaving_nodes=state.leaving_nodes - nodes,
+        )
 
 
 def _why_it_stays(state: JobState, node: str) -> str:
@@ -112,13 +141,8 @@ def keep_drained(draft: DecisionDraft, why: str = "the job has lost other nodes 
     nodes = state.release_requests.keys() - state.released_nodes
     for node in sorted(nodes):
         refusal = f"node {node} stays, because {why}"
-        draft.do(ev.AnswerRelease(*state.release_requests[node], refusal))
+        _answer(draft, state.release_requests[node], refusal)
         draft.why(refusal)
-    draft.set(
-        release_requests=without(state.release_requests, nodes),
-        drain_requested_nodes=state.drain_requested_nodes - nodes,
-        leaving_nodes=state.leaving_nodes - nodes,
-    )
     return bool(nodes)
 
 
@@ -205,9 +229,9 @@ def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
 def _release(draft: DecisionDraft, nodes: list[str]) -> None:
     state = draft.state
     for node in nodes:
-        if request := state.release_requests.get(node):
-            draft.do(ev.AnswerRelease(*request))  # first, because the asker may be this node
-        draft.do(ev.Release(node, "asked to leave", request is not None))
+        requests = state.release_requests.get(node, ())
+        _answer(draft, requests, "")  # first, because the asker may be this node
+        draft.do(ev.Release(node, "asked to leave", bool(requests)))
     if nodes:
         draft.set(leaving_nodes=state.leaving_nodes.union(nodes))
         draft.set(released_nodes=state.released_nodes.union(nodes))
