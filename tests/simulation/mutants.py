@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol import resume_point as resume_points
+from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import (
     BadCheckpoint,
     Group,
@@ -56,6 +57,8 @@ from resilient_run.decisions.job import (
     machines,
     orders,
     recovery,
+    spikes,
+    stop_requests,
     transitions,
 )
 from resilient_run.decisions.members import exchange, membership, next_members, standby, waits
@@ -932,6 +935,87 @@ def blames_each_node_of_a_failed_pair(right: Callable[..., Any], results: Any, *
 @mistake((inspection, "watch_standby"), seed=7, has_machines=True)
 def tests_no_waiting_node(right: Callable[..., Any], draft: DecisionDraft) -> None:
     """While the job trains, nobody notices that a node without ranks breaks, or is repaired."""
+
+
+# ---------------------------------------------------------------- arenas
+
+
+@mistake((JobState, "is_continued"), seed=0, family="arenas")
+def ignores_arenas(right: Callable[..., bool], state: JobState, copy: StateCopy) -> bool:
+    """The job returns to a checkpoint, although the dead rank has left its shard behind."""
+    return right(state, copy) and copy.source != "arena"
+
+
+@mistake((JobState, "is_continued"), seed=0, family="arenas")
+def trusts_arenas_after_an_anomaly(
+    right: Callable[..., bool], state: JobState, copy: StateCopy
+) -> bool:
+    """An arena counts like a checkpoint, although nobody has scanned it for poison."""
+    return right(state, replace(copy, source="memory") if copy.source == "arena" else copy)
+
+
+@mistake((leader._Turn, "decide"), seed=0, family="arenas")
+def keeps_a_wrong_arena(right: Callable[..., None], turn: Any, event: Any) -> None:
+    """The leader does not hear that a node has only lost a copy."""
+    known = turn.state.job.in_memory
+    is_report = isinstance(event, ev.CheckpointsInMemory)
+    if not (is_report and set(event.state_copies) < set(known.get(event.node, ()))):
+        right(turn, event)
+
+
+# ---------------------------------------------------------------- resilient drain
+
+
+@mistake((transitions, "pause"), seed=0, family="drains")
+def drains_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reason: str) -> None:
+    """The ranks are aborted in the middle of their step."""
+    (orders.abort if draft.state.release_requests else right)(draft, reason)
+
+
+@mistake((stop_requests, "_answer"), seed=0, family="drains")
+def refuses_in_silence(right: Callable[..., None], draft: Any, requests: Any, why: str) -> None:
+    """A command that is refused waits for ever."""
+    right(draft, () if why else requests, why)
+
+
+@mistake((stop_requests, "_answer"), seed=0, family="drains")
+def calls_a_refusal_a_success(right: Callable[..., None], draft: Any, asked: Any, why: str) -> None:
+    """The command returns with 0, although the node stays."""
+    right(draft, asked, "" if "without it" in why else why)
+
+
+@mistake((recovery, "keep_drained"), seed=0, family="drains")
+def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
+    """The job stops if it loses other nodes before the drained one has left."""
+    return False
+
+
+# ---------------------------------------------------------------- roll-backs
+
+
+@mistake((JobState, "is_rolled_back"), seed=0, family="roll-backs")
+def goes_back_too_little(right: Callable[..., bool], state: JobState, step: int) -> bool:
+    """A roll-back takes a memory checkpoint that has already trained on the spike."""
+    return False
+
+
+@mistake((recovery, "_needs_scan"), seed=0, family="roll-backs")
+def gives_a_roll_back_up_at_once(right: Callable[..., bool], state: JobState, *rest: Any) -> bool:
+    """The job does not look for an older checkpoint on disk."""
+    return state.roll_back is None and right(state, *rest)
+
+
+@mistake((spikes, "review"), seed=0, family="roll-backs")
+def rolls_back_without_a_limit(right: Callable[..., Any], draft: Any, verdict: Any) -> Any:
+    """The roll-backs do not count against --max-skips."""
+    draft.set(num_skips=0)
+    return right(draft, verdict)
+
+
+@mistake((Precautions, "skipped_from"), seed=283, family="roll-backs")
+def takes_any_state_for_rolled_back(right: Any, precautions: Precautions, step: int) -> Any:
+    """A restored state claims to have skipped all steps that the plan skips."""
+    return right(precautions, 0)
 
 
 # ---------------------------------------------------------------- NaN
