@@ -49,6 +49,7 @@ nav:
       - GPUs: operate/gpu.md
       - Monitoring: operate/monitoring.md
       - Health checks: operate/health.md
+      - The code of a job: operate/code.md
       - Exit codes: operate/exit-codes.md
       - Security: operate/security.md
       - Cost of failures: operate/plan.md

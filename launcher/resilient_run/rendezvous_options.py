@@ -81,6 +81,13 @@ class RendezvousOptions:
     connect_timeout_s: float = 60.0
 
     @property
+    def keeps_strangers_out(self) -> bool:
+        """Whether a node needs a secret, a password or a certificate to join the job."""
+        if self.etcd is None:
+            return bool(self.secret)
+        return bool(self.etcd.user or (self.etcd.tls and self.etcd.tls.cert))
+
+    @property
     def has_peers(self) -> bool:
         return self.backend != "memory"
 

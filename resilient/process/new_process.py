@@ -33,6 +33,7 @@ from resilient.process.agent_client import AgentClient
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
+from resilient.protocol.startup import CODE_VERSION
 from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.places.part_files import PartImage, as_tail, read_image, tail_of
 from resilient.state.small.rng import Generators
@@ -106,7 +107,8 @@ def start_again(
             with contextlib.suppress(Exception):  # the disk may be full
                 stream.flush()
         pages = [] if predecessor is None else [predecessor.fd]
-        client.ask_for_new_process(order.environment, [file.fileno(), *pages])
+        variables = order.environment | {CODE_VERSION: order.code}
+        client.ask_for_new_process(variables, [file.fileno(), *pages])
         os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
 
 

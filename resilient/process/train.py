@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from resilient import imports
 from resilient.adapter import registry as adapters
+from resilient.code.loading import CODE
 from resilient.data import libraries
 from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of
@@ -152,6 +153,7 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         calls.append(None)
         preamble.end()
+        CODE.reach_train_function()
         imports.script_packages.add(fn.__module__.partition(".")[0])
         if (trial := read_trial()) is not None and diloco is None:
             from resilient.process import plain_job  # it imports the slow compiler of torch
@@ -568,6 +570,7 @@ class _Worker:
             order, predecessor = self._next_order()
             if isinstance(order, wire.Start):
                 self._client.put_back(order, predecessor)
+                CODE.enter(order.code)  # for the rest of the preamble
                 return order
             # Modules are not imported ahead, because the preamble may still set their options.
             if not isinstance(order, wire.Import):
@@ -590,12 +593,13 @@ class _Worker:
             client.send(wire.NetworkVariables(variables))
         if reports:
             step, timeout_s = self._persisted_step(), timeouts.longest_s()
-            client.send(ev.WorkerReady(wire.SELF, step, context.parallel, timeout_s))
+            client.send(ev.WorkerReady(wire.SELF, step, context.parallel, timeout_s, CODE.digest))
 
     def _next_order(
         self,
     ) -> tuple[wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript, Page | None]:
         """Carry out the orders that need nothing of the script, and return the next other one."""
+        CODE.end_set_up()
         while True:
             order, predecessor = self._client.next_order()
             if isinstance(order, wire.Donate):
@@ -655,6 +659,8 @@ class _Worker:
         try:
             if not self._can_start_again:
                 preamble.check(start)
+                if not CODE.enter(start.code):
+                    raise ConfigError("this rank has other code than the job, and cannot restart")
             call = self._join(start, predecessor)
             call.seed_generators(self._unseeded, start.seed)
             if FILLS.is_usable():
@@ -694,7 +700,7 @@ class _Worker:
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
         """Leave the order to a new process, unless this one may call the train function."""
         is_spent = self._has_called and (self._calls_once or adapters.need_new_process())
-        is_stuck = not is_spent and not self._set_back(start)
+        is_stuck = not CODE.enter(start.code) or (not is_spent and not self._set_back(start))
         if (is_spent or is_stuck or self._needs_new_process(start)) and self._can_start_again:
             arguments = self._client, self._context, start, predecessor
             self._can_start_again = new_process.start_again(*arguments, with_all=is_spent)

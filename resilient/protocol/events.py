@@ -57,6 +57,7 @@ class NodeJoined(Message, frozen=True):
         machine: the machine of the node, with its record.
         serves: the rendezvous runs in the agent of the node.
         rack: the value of its option --rack.
+        code: see WorkerReady.
     """
 
     node: str
@@ -72,6 +73,7 @@ class NodeJoined(Message, frozen=True):
     machine: Machine = Machine()
     serves: bool = False
     rack: str = ""
+    code: str = ""
 
 
 class NodeLeft(Message, frozen=True):
@@ -104,12 +106,14 @@ class WorkerReady(Message, frozen=True):
         persisted_step: the newest step that is complete on disk, if there is one.
         parallel: the meshes that the train function allows; None if it asks for none.
         timeout_s: the longest timeout of the script's process groups so far.
+        code: the digest of its code version; "" if it has none.
     """
 
     worker: Worker
     persisted_step: int | None = None
     parallel: Parallel | None = None
     timeout_s: float = 0.0
+    code: str = ""
 
 
 class WorkerJoined(Message, frozen=True):
@@ -544,11 +548,13 @@ class StartWorker(Message, frozen=True):
     Attributes:
         slot: the worker gets the environment of the rank that this slot has in the newest plan,
             if it has one. None for a spare, which has no RANK in its environment.
+        code: the digest of its code version. "": it runs the files of its node.
     """
 
     worker: Worker
     slot: Slot | None
     restart_count: int = 0
+    code: str = ""
 
 
 class PublishPlan(Message, frozen=True):

@@ -577,6 +577,7 @@ class Plan(Struct, frozen=True, dict=True):
         seed: a number that stays the same in this start of the job, and differs between jobs.
         racks: a number for each of `nodes`, which is equal for the nodes of one rack. It is empty
             unless the nodes have named several racks.
+        code: the digest of the code version that all ranks run; "" if the job has none.
     """
 
     generation: int
@@ -592,6 +593,7 @@ class Plan(Struct, frozen=True, dict=True):
     renewed: tuple[Worker, ...] = ()
     seed: int = 0
     racks: tuple[int, ...] = ()
+    code: str = ""
 
     def __post_init__(self) -> None:
         if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:

@@ -16,6 +16,8 @@ import msgspec
 from resilient.protocol.anomalies import StepSpans
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
+CODE_VERSION = "RESILIENT_CODE_VERSION"
+"""The variable with `StartWorker.code`. A new process of the same worker may get another one."""
 GIVEN_UP = ".given-up-after"
 """A file in the checkpoint directory with the step to which a roll-back has returned. It exists
 until the bucket has given up its newer checkpoints, too."""
@@ -77,6 +79,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         checks_finite: a state with NaN or new infinities counts as poisoned.
         new_processes: no process calls the train function twice.
         resizing_option: the option with which the number of ranks may change, or "".
+        shelf_paths: the files of the `Shelf` with the code versions.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -89,6 +92,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     checks_finite: bool = False
     new_processes: bool = False
     resizing_option: str = ""
+    shelf_paths: tuple[str, ...] = ()
 
 
 class Handover(msgspec.Struct, frozen=True):

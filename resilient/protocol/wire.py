@@ -113,7 +113,7 @@ class Start(Message, frozen=True):
         in_new_process: a worker that has called the train function before continues in a new
             process.
         has_next_node: another node of the generation keeps a peer page for this rank.
-        seed: see `Plan`.
+        seed, code: see `Plan`.
         node, rack: the position of this node in `Plan.ring`, and the number of its rack.
     """
 
@@ -134,6 +134,7 @@ class Start(Message, frozen=True):
     seed: int = 0
     node: int = 0
     rack: int = 0
+    code: str = ""
 
 
 class NextNode(Message, frozen=True):

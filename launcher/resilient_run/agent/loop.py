@@ -64,7 +64,7 @@ from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.copies import NodeCopies
 from resilient_run.report.text import fault_text, place_text
 from resilient_run.waits import Reminder, wait_until_stuck
-from resilient_run.workers import environment
+from resilient_run.workers import code_versions, environment
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.workers.logs import Logs
 from resilient_run.workers.pool import WorkerPool
@@ -101,10 +101,20 @@ class Agent:
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         self.drains = DrainRequests(self.logs.run_directory, options.node, self._ask_leader)
+        others = code_versions.OtherAgents(
+            lambda: self.meeting.addresses if self.meeting is not None else (),
+            self._ask_for_code,
+            self._key,
+            options.rendezvous.keeps_strangers_out,
+        )
+        code = code_versions.CodeVersions(
+            options.launch, options.node, others, self.console.say, self._give_up
+        )
         self.pool = WorkerPool(
             options,
             zygote,
             self.logs,
+            code,
             feed=self.feed,
             say=self.console.say,
             resume=self._advance,
@@ -164,7 +174,11 @@ class Agent:
             self._key,
             self.console.say,
             self._receive_from_previous_node,
-            {copy_survey.QUESTION: self.survey.own, next_node.QUESTION: self.links.own_address},
+            {
+                copy_survey.QUESTION: self.survey.own,
+                next_node.QUESTION: self.links.own_address,
+                code_versions.QUESTION: code.answer,
+            },
         )
         self.peers = peers.Peers(
             self._hello,
@@ -486,6 +500,7 @@ class Agent:
             self._wake = self.loop.call_at(decision.wake_s, self.feed, ev.TimePassed())
         if isinstance(event, nm.Changed) and isinstance(event.change, ch.Published):
             self._close_stores(event.change.plan.generation)
+            self.pool.code.follow(event.change.plan)
         elif isinstance(event, nm.Changed) and isinstance(event.change, ch.Closed):
             if not self.has_seen_end:
                 slurm.tell_end()
@@ -683,6 +698,13 @@ class Agent:
             return None
         question, timeout_s = copy_survey.QUESTION, copy_survey.TIMEOUT_S
         return await peers.ask(other, self._hello(), self._key(), question, NodeCopies, timeout_s)
+
+    async def _ask_for_code(self, name: str, topic: str) -> bytes | None:
+        if self.meeting is None or (other := self.meeting.addresses.get(name)) is None:
+            return None
+        question = f"{code_versions.QUESTION}:{topic}"
+        limits = code_versions.TIMEOUT_S, code_versions.MAX_ANSWER_BYTES
+        return await peers.ask(other, self._hello(), self._key(), question, bytes, *limits)
 
     def _on_nodes_changed(self) -> None:
         assert self.meeting is not None

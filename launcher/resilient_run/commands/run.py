@@ -26,6 +26,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from resilient.code.loading import CODE
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.protocol import injections
@@ -380,6 +381,7 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
 def _check_module(name: str) -> None:
     from resilient_run.zygote.bootstrap import find_main_spec
 
+    CODE.watch(name)  # the search imports the packages above the module, which workers inherit
     sys.path.insert(0, os.getcwd())
     try:
         find_main_spec(name)

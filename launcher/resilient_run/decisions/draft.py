@@ -170,7 +170,12 @@ class DecisionDraft:
         worker = Worker(node, self.state.next_number)
         self.own_unranked()[worker] = WorkerState(slot=slot)
         self.set(next_number=worker.number + 1)
-        self.do(ev.StartWorker(worker, slot, self.state.num_restarts))
+        self.do(ev.StartWorker(worker, slot, self.state.num_restarts, self.state.code))
+
+    def know_code(self, node: str, digest: str) -> None:
+        """Note the code version that a node has taken, unless the job has chosen one."""
+        if digest and not self.state.code and self.state.first_code.get(node) != digest:
+            self.set(first_code={**self.state.first_code, node: digest})
 
     def kill_ranks(self, ranks: Ranks, reason: str) -> None:
         """Kill the workers with these ranks, except those that were killed already."""

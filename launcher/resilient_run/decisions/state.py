@@ -223,6 +223,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             mesh.
         next_number: the number of the next worker that starts.
         managed: a worker has reached `@resilient.train`. So the script has a train function.
+        code: the digest of the job's code version. The first plan chooses it.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
         num_restarts: number of restarts before any worker reached a train function.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
@@ -281,6 +282,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     num_asked_ranks: int = 1
     next_number: int = 0
     managed: bool = False
+    code: str = ""
     can_have_spares: bool = True
     num_restarts: int = 0
     usual_step_s: float | None = None
@@ -466,6 +468,7 @@ class JobState(Durable, frozen=True):
         cut_off_s: when the last of the unreachable nodes was lost. The waits for these nodes are
             counted from this time.
         root_cause: the root cause of the latest recovery, or of the end of the job.
+        first_code: the code version that each node has taken, until the job has chosen one.
         last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
         num_scale_ups: restarts of an unmodified script whose only reason was a new node.
             `--max-restarts` does not count them.
@@ -483,6 +486,7 @@ class JobState(Durable, frozen=True):
     stores: Mapping[int, tuple[str, int]] = {}
     cut_off_s: float = -inf
     root_cause: Fault | None = None
+    first_code: Mapping[str, str] = {}
     last_call_over: bool = False
     num_scale_ups: int = 0
     avoided_node: str = ""

@@ -121,7 +121,7 @@ class Listener:
         say: prints one line for the user.
         receive: takes the hello and the file descriptor of a connection for state, and duplicates
             the descriptor.
-        answers: a function for each question.
+        answers: a function for each question. It gets what follows a colon in the question.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Listener:
         key: Callable[[], bytes],
         say: Callable[[str], None] = lambda text: None,
         receive: Callable[[AgentHello, int], None] = lambda hello, fd: None,
-        answers: Mapping[str, Callable[[], Awaitable[object]]] = {},
+        answers: Mapping[str, Callable[..., Awaitable[object]]] = {},
     ) -> None:
         self._receive, self._answers = receive, answers
         self._me, self._key = me, key
@@ -179,8 +179,9 @@ class Listener:
             cast(asyncio.Transport, writer.transport).pause_reading()
             self._receive(hello, writer.get_extra_info("socket").fileno())
         await _send(writer, self._me())
-        if answer := self._answers.get(hello.question):
-            await _send(writer, await answer())
+        question, *topic = hello.question.split(":", 1)
+        if answer := self._answers.get(question):
+            await _send(writer, await answer(*topic))
         return not (hello.sends_state or hello.question)
 
     def close(self) -> None:
@@ -403,7 +404,13 @@ async def dial(
 
 
 async def ask(
-    other: NodeArrived, me: AgentHello, key: bytes, question: str, kind: type[_T], timeout_s: float
+    other: NodeArrived,
+    me: AgentHello,
+    key: bytes,
+    question: str,
+    kind: type[_T],
+    timeout_s: float,
+    max_bytes: int = MAX_ANSWER_BYTES,
 ) -> _T | None:
     """Return the answer of another agent to a question, or None if it gives none of this kind."""
     hello = msgspec.structs.replace(me, question=question)
@@ -411,7 +418,7 @@ async def ask(
     if not isinstance(connection, Connection):
         return None
     try:
-        return await within(timeout_s, _receive(connection.reader, kind, MAX_ANSWER_BYTES))
+        return await within(timeout_s, _receive(connection.reader, kind, max_bytes))
     except (OSError, ValueError, EOFError, asyncio.TimeoutError):
         return None
     finally:

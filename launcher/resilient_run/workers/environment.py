@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
+from resilient.code.shelf import Shelf
 from resilient.protocol import startup
 from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.model import Member, Plan, Slot
@@ -125,7 +126,7 @@ def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]
 
 
 def of_settings(
-    options: Options, run_directory: str, memory_fd: int, arenas: NodeArenas
+    options: Options, run_directory: str, memory_fd: int, arenas: NodeArenas, shelf: Shelf
 ) -> dict[str, str]:
     """Return the variable with the `WorkerSettings`, which are the same for all workers."""
     settings = startup.WorkerSettings(
@@ -139,6 +140,7 @@ def of_settings(
         checks_finite=options.on_nan != "ignore",
         new_processes=options.new_processes,
         resizing_option=_resizing_option(options),
+        shelf_paths=shelf.paths,
     )
     return startup.as_variable(settings)
 

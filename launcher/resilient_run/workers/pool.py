@@ -35,6 +35,7 @@ from resilient.protocol.model import FaultKind, Member, Plan, ResumeKind, StateC
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
+from resilient.protocol.startup import CODE_VERSION
 from resilient_run.checkpoints.writer import WriterProcess
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.hang_detector import Detector, LongWork
@@ -47,6 +48,7 @@ from resilient_run.network.peers import Connection
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
 from resilient_run.workers import diagnostics, environment, gpu_keeper, probe, stacks
+from resilient_run.workers.code_versions import CodeVersions
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.logs import Logs, WorkerLogs
 from resilient_run.workers.peer_pages import PeerPages
@@ -105,6 +107,7 @@ class WorkerPool:
         options: Options,
         zygote: ZygoteChannel,
         logs: Logs,
+        code: CodeVersions,
         *,
         feed: Callable[[nm.NodeEvent], None],
         say: Callable[[str], None],
@@ -116,6 +119,7 @@ class WorkerPool:
         self.options = options
         self.zygote = zygote
         self.logs = logs
+        self.code = code
         self.processes: dict[Worker, WorkerProcess] = {}
         self.plan: Plan | None = None
         self.managed = False
@@ -275,6 +279,8 @@ class WorkerPool:
             self.options, plan, slot, self.roles, effect.restart_count, logs.error_file
         )
         values.update(self._settings)
+        values[CODE_VERSION] = effect.code or None
+        self.code.prepare(effect.code)
         attach = self.options.launch.kind != "command"
         has_begun = self.managed or bool(plan and plan.first_world_size)
         is_late = has_begun or values["RANK"] is None
@@ -360,6 +366,7 @@ class WorkerPool:
         """Tell this node's members of the plan to enter the generation."""
         self.plan = plan
         self._memory.enter(plan.generation)
+        self.loop.call_soon(self.code.prepare, plan.code)  # ranks may continue in new processes
         members = self._local_members(plan)
         pages = [process.page for process in self.processes.values()]
         injections = self.injected.of_members(plan.generation, members, pages, time.monotonic())
@@ -387,6 +394,7 @@ class WorkerPool:
                 has_next_node=plan.num_nodes > 1,
                 node=plan.ring.index(member.slot.node),
                 rack=plan.rack_of[member.slot.node],
+                code=plan.code,
             )
             process = self.processes.get(member.worker)
             if process is not None and process.slot != member.slot:
@@ -717,7 +725,7 @@ class WorkerPool:
 
     @property
     def _settings(self) -> dict[str, str]:
-        memory = self._memory.fd, self._arenas
+        memory = self._memory.fd, self._arenas, self.code.shelf
         return environment.of_settings(self.options, self.logs.run_directory, *memory)
 
     async def probe_gpu_memory(self) -> None:

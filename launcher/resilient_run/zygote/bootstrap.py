@@ -34,6 +34,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
+from resilient.code.loading import CODE
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup, wire
@@ -41,7 +42,13 @@ from resilient.protocol.page import Page
 from resilient.stderr import write
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
-from resilient_run.zygote.zygote import Launch, die_with_parent, set_first_path
+from resilient_run.zygote.zygote import (
+    Launch,
+    die_with_parent,
+    first_path,
+    set_first_path,
+    start_interpreter,
+)
 
 STACKS_SIGNAL = signal.SIGRTMIN + 4
 """On this signal, a worker writes the stacks of all threads. faulthandler does this in C, so it
@@ -234,6 +241,7 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
     imports.begin_script()
     started_s = time.monotonic()
     try:
+        _begin_code(launch, handover)
         if launch.numa_binding and local_rank is not None:
             from resilient.torch_private.elastic import bind_to_numa_node
 
@@ -267,6 +275,15 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
         return 1
 
 
+def _begin_code(launch: Launch, handover: startup.Handover) -> None:
+    """Wait for the code version. If the zygote has imported another one, do without the zygote."""
+    paths, digest = startup.read_settings().shelf_paths, os.environ.get(startup.CODE_VERSION, "")
+    if not paths or not os.path.exists(paths[0]):  # PYTHON_EXEC may hide the agent
+        return
+    if not CODE.begin(paths, first_path(launch), digest, launch.module):
+        start_interpreter(launch, handover)
+
+
 def _prepare(launch: Launch) -> Callable[[], object]:
     """Make a new `__main__` module, and return a function that runs the script in it."""
     sys.argv = [launch.target, *launch.arguments]
@@ -280,8 +297,10 @@ def _prepare(launch: Launch) -> Callable[[], object]:
         return lambda: runpy.run_path(launch.target, run_name="__main__")
     else:
         path = os.path.abspath(launch.target)
-        with io.open_code(path) as file:
-            code = compile(file.read(), path, "exec", dont_inherit=True)
+        if (source := CODE.load("__main__", path)) is None:
+            with io.open_code(path) as file:
+                source = file.read()
+        code = compile(source, path, "exec", dont_inherit=True)
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         module = _new_main(path, loader, None)
     return lambda: exec(code, module.__dict__)
@@ -290,8 +309,9 @@ def _prepare(launch: Launch) -> Callable[[], object]:
 def _is_source(path: str) -> bool:
     """Return whether the file has Python source code. Python also runs zip archives and compiled
     code."""
-    with open(path, "rb") as file:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
         return not path.endswith(".pyc") and file.read(4) != b"PK\x03\x04"
+    return True  # the code version may still have it
 
 
 def find_main_spec(name: str) -> importlib.machinery.ModuleSpec:

@@ -50,6 +50,7 @@ from typing import NoReturn, Union
 import msgspec
 import psutil
 
+from resilient.code.loading import CODE
 from resilient.errors import ConfigError
 from resilient.imports import import_all, with_group_functions
 from resilient.protocol.startup import Handover, as_variable
@@ -108,6 +109,11 @@ class Launch(msgspec.Struct, frozen=True):
     preload: tuple[str, ...] = ()
     numa_binding: str = ""
     scratch: str = ""
+
+    @property
+    def module(self) -> str:
+        """The argument of `-m`, or ""."""
+        return self.target if self.kind == "module" else ""
 
     @property
     def forks(self) -> bool:
@@ -257,11 +263,16 @@ def num_threads() -> int:
     return len(os.listdir("/proc/self/task"))
 
 
+def first_path(launch: Launch) -> str:
+    """Return the folder of the script, or the working directory for a module."""
+    target = os.getcwd() if launch.kind == "module" else os.path.realpath(launch.target)
+    return target if os.path.isdir(target) else os.path.dirname(target)
+
+
 def set_first_path(launch: Launch) -> None:
     """Set the entry that Python puts first in sys.path for this script or module."""
     if not getattr(sys.flags, "safe_path", False):
-        target = os.getcwd() if launch.kind == "module" else os.path.realpath(launch.target)
-        sys.path[0] = target if os.path.isdir(target) else os.path.dirname(target)
+        sys.path[0] = first_path(launch)
 
 
 def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
@@ -408,6 +419,7 @@ class _Zygote:
         with without_threads():
             for name in DEFAULT_PRELOAD:
                 importlib.import_module(name)
+            CODE.watch(self.launch.module)
             for name in self.launch.preload:
                 try:
                     importlib.import_module(name)
@@ -771,10 +783,7 @@ class _Zygote:
             handover = Handover(socket_fd, page_fd, stacks_fd, *place, tuple(continuation))
             if launch.forks:
                 return handover
-            for fd in fds:
-                os.set_inheritable(fd, True)
-            os.environ.update(as_variable(handover))
-            os.execvp(launch.python, command_of(launch))
+            start_interpreter(launch, handover)
         except BaseException as error:
             write(f"resilient-run: cannot start a worker: {error}")
             os._exit(126)
@@ -792,6 +801,14 @@ def _enlarge_descriptor_table(fd: int) -> None:
     """
     with contextlib.suppress(OSError):  # the process may not have this many file descriptors
         os.close(fcntl.fcntl(fd, fcntl.F_DUPFD, 1023))
+
+
+def start_interpreter(launch: Launch, handover: Handover) -> NoReturn:
+    """Replace this new worker by a fresh interpreter, which runs the script."""
+    for fd in handover.fds:
+        os.set_inheritable(fd, True)
+    os.environ.update(as_variable(handover))
+    os.execvp(launch.python, command_of(launch))
 
 
 def command_of(launch: Launch) -> list[str]:

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from resilient.code import comparison
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import DISTANCES, StateCopy
 from resilient.protocol.ranks import from_ranks
@@ -94,6 +95,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
         shard, is_sealed: see `Holdings`.
         labels: the fields of the label of each of its copies.
         division: that of its parts. None: it has none, or this does not matter.
+        code: a digest of the files and the libraries that it has imported.
         place: the mesh and the rank for which its record was made. None: it has none.
         version: the `RankRecord.version` of this record.
     """
@@ -105,6 +107,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     is_sealed: bool
     labels: tuple[tuple[Any, ...], ...]
     division: StateDivision | None
+    code: int
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool] = (-1, -1, False)
 
@@ -240,7 +243,7 @@ class Restoration:
         """Exchange the options and the labels of all ranks.
 
         Raises:
-            ConfigError: replicas have other optimizers.
+            ConfigError: replicas have other optimizers, or the ranks run different code.
         """
         optimizers = len(self._registry.hooked), self._orders
         labels = tuple(map(msgspec.structs.astuple, holdings.copies))
@@ -248,6 +251,7 @@ class Restoration:
         if self._old_id and not self.placement.is_cut and labels:
             part = next(iter(holdings.copies.values()))()
             division = part.manifest.placement.division
+        code = comparison.own_description()
         own = _Report(
             options,
             *optimizers,
@@ -255,6 +259,7 @@ class Restoration:
             holdings.is_sealed,
             labels,
             division,
+            digest_of(code),
         )
         if holdings.record:
             record = record_of(holdings.record)
@@ -265,6 +270,7 @@ class Restoration:
             decoder = msgspec.msgpack.Decoder(_Report)
             gathered = gather(msgspec.msgpack.encode(own), self._group)
             self._reports = [decoder.decode(data) for data in gathered]
+        self._compare_code(code)
         self.options = [its.options for its in self._reports]
         self._old_division = next((its.division for its in self._reports if its.division), None)
         if self._old_division is StateDivision.BY_RANK:
@@ -281,6 +287,10 @@ class Restoration:
                 )
             if its.orders != first.orders:
                 raise ConfigError(f"an optimizer {OTHER_ORDER}")
+
+    def _compare_code(self, own: bytes) -> None:
+        if len({report.code for report in self._reports}) > 1:
+            comparison.compare(gather_distinct([own], self._group)[0])
 
     # ------------------------------------------------------------ moving
 

@@ -391,3 +391,20 @@ def test_a_node_that_has_not_told_anything_is_known_to_be_dead() -> None:
     assert job.core.unreachable_nodes == {"n0"}
     job.gone("n0", certain=True)
     assert job.core.unreachable_nodes == set()
+
+
+def test_the_job_takes_the_code_of_most_nodes_and_a_new_leader_knows_it() -> None:
+    job, digests = Job(Config(min_nodes=3, max_nodes=3)), {"n0": "odd", "n1": "b", "n2": "b"}
+    for node in digests:
+        job.arrive(node)
+    job.elect("n0")
+    for node in digests:
+        job.joined(node)
+    for member in job.core.plan.members:
+        job.report(member.slot.node, ev.WorkerReady(member.worker, code=digests[member.slot.node]))
+    assert job.published.plan.code == "b"
+    job.elect("n1")
+    for node in digests:
+        job.joined(node, managed=True)
+    starts = [e for order in job.orders for e in order.effects if isinstance(e, ev.StartWorker)]
+    assert (starts[0].code, starts[-1].code) == ("", "b")

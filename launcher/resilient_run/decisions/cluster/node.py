@@ -548,7 +548,8 @@ def _seen(state: NodeState, event: nm.Seen, now_s: float) -> _Result:
     match seen:
         case ev.WorkerReady():
             parallel = state.inventory.parallel or seen.parallel
-            state = state.with_inventory(managed=True, parallel=parallel)
+            code = state.inventory.code or seen.code
+            state = state.with_inventory(managed=True, parallel=parallel, code=code)
         case ev.WorkerFailed():
             state, effects = _note_reentry_error(state, seen.error)
         case ev.PaceMeasured(usual_step_s):
@@ -1111,6 +1112,7 @@ def _report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> _R
         state.arrival.machine,
         state.arrival.serves,
         config.rack,
+        code=inventory.code,
     )
     old = (ev.NodeJoined, ev.HealthCheckFailed, ev.HealthRestored)
     kept = tuple(r for r in state.outbox.reports if not isinstance(r.event, old))

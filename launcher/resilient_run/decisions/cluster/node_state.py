@@ -232,6 +232,7 @@ class Inventory(Struct, frozen=True):
         in_memory: the complete checkpoints in the memory of this node, as last reported.
         managed: a worker has reached the train function.
         parallel: the meshes that the train function allows.
+        code: the first code version that a worker has reported.
     """
 
     workers: Mapping[Worker, WorkerReport] = {}
@@ -242,6 +243,7 @@ class Inventory(Struct, frozen=True):
     in_memory: tuple[StateCopy, ...] = ()
     managed: bool = False
     parallel: Parallel | None = None
+    code: str = ""
 
 
 class Reentry(Struct, frozen=True):

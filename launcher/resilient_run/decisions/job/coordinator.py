@@ -248,6 +248,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
             if _is_beyond_resume_point(draft, report.step):
                 draft.count_step(report.step)
     draft.know_progress(event)
+    draft.know_code(node, event.code)
     draft.set(managed=draft.state.managed or event.managed)
     draft.set(is_young=draft.state.is_young and not has_checkpoint(event.in_memory))
     _ask_for_mesh(draft, event.parallel)
@@ -452,6 +453,7 @@ def _ready(draft: DecisionDraft, event: ev.WorkerReady) -> None:
     draft.know(persisted_step=event.persisted_step)
     _ask_for_mesh(draft, event.parallel)
     _note_timeout(draft, event.timeout_s)
+    draft.know_code(event.worker.node, event.code)
     draft.change(event.worker, status=Status.READY)
     if draft.state.phase is Phase.FORMING and not draft.state.managed:
         draft.set(managed=True)

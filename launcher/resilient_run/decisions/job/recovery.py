@@ -20,6 +20,7 @@ whole time again.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Iterator, Mapping
 from typing import NamedTuple
 
@@ -700,6 +701,14 @@ def _with_racks(state: JobState, plan: Plan) -> Plan:
     return replace(plan, racks=racks) if state.racks and len(numbers) > 1 else plan
 
 
+def _with_code(state: JobState, plan: Plan) -> Plan:
+    """Return the plan with the job's code version. The first one is that of most nodes, so that a
+    single odd node cannot keep all others out. In a tie, the lowest rank decides."""
+    digests = [state.first_code[node] for node in plan.nodes if node in state.first_code]
+    counts = Counter(state.first_code.values())
+    return replace(plan, code=state.code or max(digests, key=counts.__getitem__, default=""))
+
+
 def _publish(draft: DecisionDraft, plan: Plan) -> None:
     """Publish the plan, and enter RESTORING."""
     state, point = draft.state, plan.resume_point
@@ -707,6 +716,8 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     if plan.mesh is not None and not state.plan.first_world_size:
         # The job does not need the slots that its first mesh leaves idle.
         draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
+    plan = _with_code(state, plan)
+    draft.set(code=plan.code, first_code={})
     _hand_over(draft, plan)
     _make_spares(draft, plan)
     continue_from(draft, plan.generation, point.version)

@@ -1,0 +1,320 @@
+"""The code versions of one node, and how the node gets those that another node has taken.
+
+A node asks other agents for the checksums of a version, and takes each file from its own disk if it
+has this checksum. Only the remaining files travel, and only if strangers cannot join the job. A
+file or a library that differs counts only if the job has imported it.
+
+A worker waits by itself until its version is on the shelf (resilient/code/loading.py). All files
+are read in threads, so a slow file system never blocks the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import json
+import os
+import random
+import sys
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from resilient.code import shelf as tables
+from resilient.code import version as versions
+from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf
+from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
+from resilient.errors import ConfigError
+from resilient.protocol.model import Plan
+from resilient_run.health.threads import in_thread
+from resilient_run.zygote.zygote import Launch, first_path
+
+QUESTION = "code"
+TIMEOUT_S, RETRY_S, NUM_ATTEMPTS = 10.0, 0.5, 3
+MAX_ANSWER_BYTES = 8 * versions.MAX_BYTES
+STANDBY_S = 30.0
+"""The longest time after which a node without ranks asks again what the job has imported."""
+_NO_ANSWER, _NOWHERE = "no node that has this code answers", "no node has this code"
+_SIGNATURE_BYTES = 32
+
+_T = TypeVar("_T")
+
+
+class OtherAgents(NamedTuple):
+    """The way to the other agents of the job.
+
+    Attributes:
+        nodes: returns the registered nodes, including this one.
+        ask: takes a node and a topic, and returns the result of its `answer`, or None.
+        key: returns the key of the job.
+        are_trusted: only who has a secret can join the job.
+    """
+
+    nodes: Callable[[], Collection[str]]
+    ask: Callable[[str, str], Awaitable[bytes | None]]
+    key: Callable[[], bytes]
+    are_trusted: bool
+
+
+class _CodeListing(msgspec.Struct, frozen=True):
+    """A version without its sources, and the tables of the same names on the shelf."""
+
+    version: CodeVersion
+    imported: set[str]
+    generated: dict[str, str]
+
+
+class CodeVersions:
+    """All code versions of this node.
+
+    Args:
+        say: prints one line for the user.
+        leave: ends this node with a reason.
+    """
+
+    def __init__(
+        self,
+        launch: Launch,
+        node: str,
+        others: OtherAgents,
+        say: Callable[[str], None],
+        leave: Callable[[str], None],
+    ) -> None:
+        self.shelf = Shelf.create()
+        self._launch, self._node, self._others = launch, node, others
+        self._say, self._leave = say, leave
+        self._plan: Plan | None = None
+        self._has_had_ranks = False
+        self._tasks: dict[str, asyncio.Task[Any]] = {}
+        self._said: set[str] = set()
+        self._packed = "", b""  # the newest answer with sources, after the checksum of its content
+
+    def follow(self, plan: Plan) -> None:
+        """Get the version of a published plan. Leave the job if this is impossible."""
+        self._plan = plan
+        self._has_had_ranks |= self._node in plan.nodes
+        if plan.code:
+            self._once(self._follow, plan.code)
+
+    def prepare(self, digest: str) -> None:
+        """Get the version of a new process, or let this process know why it cannot be had."""
+        if digest:
+            if self.shelf.text(tables.REFUSALS, digest):
+                self.shelf.put(tables.REFUSALS, {digest: ""}, replaces=True)
+            self._once(self._prepare, digest)
+
+    async def take(self, like: str) -> str:
+        """Take a version from the folders of another one, and return its digest.
+
+        Raises:
+            ConfigError: this node lacks the other version, or cannot keep the new one.
+        """
+        try:
+            return await _call(self._take, like)
+        except OSError as error:
+            raise ConfigError(f"the code cannot be kept: {error}") from None
+
+    async def obtain(self, digest: str, holder: str = "") -> str:
+        """Put a version on the shelf, and return "" or why not. holder: a node that has it."""
+        if self.shelf.has(VERSIONS, digest):
+            return ""
+        return await asyncio.shield(self._once(self._obtain, digest, holder))
+
+    def changed(self, old: str, new: str) -> list[str]:
+        """Return the files in which two versions of this node differ."""
+        found = (version_on(self.shelf, digest) for digest in (old, new))
+        one, other = (both.files | both.configuration if both else {} for both in found)
+        names = {name for name, _ in one.items() ^ other.items()}
+        return sorted(names - self.shelf.keys(GENERATED))
+
+    async def answer(self, topic: str = "") -> bytes:
+        """Answer "listing DIGEST" or "sources DIGEST". Nothing follows the signature if this node
+        lacks the version."""
+        return await _call(self._answer, topic)
+
+    def _once(
+        self, work: Callable[..., Coroutine[Any, Any, _T]], digest: str, *more: str
+    ) -> asyncio.Task[_T]:
+        """Return the task that does this work for a version. Start it unless it still runs."""
+        key = f"{work.__name__} {digest}"
+        if key not in self._tasks:
+            task = self._tasks[key] = asyncio.create_task(work(digest, *more))
+            task.add_done_callback(lambda _: self._tasks.pop(key))
+        return self._tasks[key]
+
+    def _is_current(self, digest: str) -> bool:
+        return self._plan is not None and self._plan.code == digest
+
+    async def _follow(self, digest: str) -> None:
+        while (why := await self.obtain(digest)) == _NO_ANSWER and self._is_current(digest):
+            self._say_once("this node waits for the code of the job, because no node answers")
+        if why == _NOWHERE:
+            self._say_once("no node has the job's code any more, so the files on disk count")
+            self.shelf.put(tables.LOST, {digest: ""})
+            return
+        # A node without ranks does not run the train function, which may import further files.
+        pause_s = 2 * RETRY_S
+        while why in ("", _NO_ANSWER, _NOWHERE):
+            await asyncio.sleep(pause_s := min(2 * pause_s, STANDBY_S))
+            if self._has_had_ranks or not self._is_current(digest):
+                return
+            why = await self._fetch(digest, "")
+            why = "" if self._has_had_ranks else why
+        if self._is_current(digest):
+            self._leave(f"this node does not join the job: {why}")
+
+    async def _prepare(self, digest: str) -> None:
+        if (why := await self.obtain(digest)) and not self._is_current(digest):
+            refusal = f"node {self._node} cannot run this code: {why}"
+            self.shelf.put(tables.REFUSALS, {digest: refusal}, replaces=True)
+        elif names := await _call(self._changed_configuration, digest):
+            self._say_once(
+                f"the job has begun with another {_some(names)}. If the script reads it, a new "
+                "process gets other values than the old ones"
+            )
+
+    def _say_once(self, line: str) -> None:
+        if line not in self._said:
+            self._said.add(line)
+            self._say(line)
+
+    # ------------------------------------------------------------ asking other agents
+
+    async def _obtain(self, digest: str, holder: str) -> str:
+        for _ in range(NUM_ATTEMPTS):
+            if (why := await self._fetch(digest, holder)) != _NO_ANSWER:
+                break
+            await asyncio.sleep(RETRY_S)
+        return why
+
+    async def _fetch(self, digest: str, holder: str) -> str:
+        """Ask the other nodes until one has the version. Return "" or why this has failed."""
+        nodes = set(self._others.nodes())
+        why = _NOWHERE if self._node in nodes else _NO_ANSWER
+        ranked = list(self._plan.nodes) if self._plan is not None else []
+        order = random.sample(ranked, len(ranked))
+        order.insert(2, holder or "".join(ranked[:1]))  # not first, or it would serve all nodes
+        for node in dict.fromkeys([*order, *nodes]):
+            if node == self._node or node not in nodes:
+                continue
+            try:
+                if data := await self._ask(node, f"listing {digest}"):
+                    listing = msgspec.convert(json.loads(data), _CodeListing)
+                    return await self._complete(digest, listing, node)
+            except (ConnectionError, ValueError, msgspec.MsgspecError):
+                why = _NO_ANSWER
+            except OSError as error:
+                return f"it cannot keep the code: {error}"
+        return why
+
+    async def _complete(self, digest: str, listing: _CodeListing, node: str) -> str:
+        if why := await _call(self._other_releases, listing):
+            return why
+        missing = await _call(self._read_own_files, listing)
+        if missing and self._others.are_trusted:
+            await _call(self._unpack, await self._ask(node, f"sources {digest}"))
+        elif needed := missing & listing.imported:
+            return (
+                f"it lacks the job's version of {_some(needed)}, and a job without a secret sends "
+                "no code. Give this node the same files"
+            )
+        await _call(self._put, digest, listing)
+        return ""
+
+    async def _ask(self, node: str, topic: str) -> bytes:
+        """Return an answer. It is signed, because a connection can be taken over after its
+        handshake."""
+        signed = await self._others.ask(node, topic) or b""
+        signature, data = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
+        if not hmac.compare_digest(signature, await _call(self._sign, topic, data)):
+            raise ConnectionError(f"node {node} has not answered")
+        return data
+
+    # ------------------------------------------------------------ in threads
+
+    def _sign(self, topic: str, data: bytes) -> bytes:
+        return hmac.digest(self._others.key(), f"\0{topic}\0".encode() + data, "sha256")
+
+    def _answer(self, topic: str) -> bytes:
+        (kind, _, digest), shelf, data = topic.partition(" "), self.shelf, b""
+        version = version_on(shelf, digest)
+        if version is not None and kind == "listing":
+            listing = _CodeListing(version, shelf.keys(IMPORTED), shelf.texts(GENERATED))
+            data = versions.as_json(listing)
+        elif version is not None and self._others.are_trusted:
+            content, data = self._packed
+            if content != version.digest:
+                sources = [shelf.get(SOURCES, value) or b"" for value in version.files.values()]
+                data = msgspec.msgpack.encode(sources)
+                self._packed = version.digest, data
+        return self._sign(topic, data) + data
+
+    def _unpack(self, data: bytes) -> None:
+        sources = msgspec.msgpack.decode(data, type=list[bytes])
+        self.shelf.put(SOURCES, {checksum(source): source for source in sources})
+
+    def _put(self, digest: str, listing: _CodeListing) -> None:
+        shelf, files = self.shelf, listing.version.files
+        shelf.put(GENERATED, listing.generated)
+        shelf.put(IMPORTED, dict.fromkeys(listing.imported, ""))
+        if (known := version_on(shelf, digest)) is not None:
+            added = {name: files[name] for name in files.keys() - known.files.keys()}
+            shelf.put(tables.additions_to(digest), added)
+        listing.version.put_on(shelf, digest)
+
+    def _other_releases(self, listing: _CodeListing) -> str:
+        if self._launch.python != sys.executable:
+            return ""  # only the ranks know the packages of another interpreter
+        own, theirs = versions.installed_releases(sys.path[1:]), listing.version.releases
+        differences = [
+            f"it has {name} {own[name]}, but the job has {theirs[name]}"
+            for name in sorted(listing.imported & own.keys() & theirs.keys())
+            if own[name] != theirs[name]
+        ]
+        return "; ".join(differences)
+
+    def _read_own_files(self, listing: _CodeListing) -> set[str]:
+        """Keep the files that this node has with the right content, and return the others."""
+        folders, known = Folders(first_path(self._launch)), self.shelf.keys(SOURCES)
+        found, missing = {}, set()
+        for name, wanted in listing.version.files.items():
+            if wanted in known or name in listing.generated:
+                continue
+            source = read_file(folders.path_of(name), versions.MAX_BYTES)
+            is_elsewhere = source is None and name.startswith((os.sep, os.pardir))
+            if source is not None and checksum(source) == wanted:
+                found[wanted] = source
+            elif self._others.are_trusted or not is_elsewhere:  # PYTHONPATH may differ
+                missing.add(name)
+        self.shelf.put(SOURCES, found)
+        return missing
+
+    def _changed_configuration(self, digest: str) -> list[str]:
+        version, names = version_on(self.shelf, digest), []
+        with suppress(OSError):  # the working directory may be gone
+            folders = Folders(first_path(self._launch))
+            for name, wanted in version.configuration.items() if version is not None else ():
+                content = read_file(folders.path_of(name), versions.MAX_BYTES)
+                names += [name] if content is not None and checksum(content) != wanted else []
+        return names
+
+    def _take(self, like: str) -> str:
+        if (old := version_on(self.shelf, like)) is None:
+            raise ConfigError("this node does not have the code of the job yet")
+        folders, arguments = Folders(first_path(self._launch)), self._launch.arguments
+        read = {name: read_file(folders.path_of(name)) for name in old.files}
+        known = {name: source for name, source in read.items() if source is not None}
+        new = versions.take(self.shelf, folders, old.roots, known, arguments, old.releases)
+        new.put_on(self.shelf, new.digest)
+        return new.digest if self.changed(like, new.digest) else like
+
+
+async def _call(function: Callable[..., _T], *arguments: object) -> _T:
+    return await asyncio.wrap_future(in_thread(function, *arguments))
+
+
+def _some(names: Iterable[str]) -> str:
+    first, *others = sorted(names)
+    return f"{first} (and {len(others)} more)" if others else first

@@ -1,0 +1,42 @@
+"""The last guard: before each generation trains, its ranks compare what they have imported.
+
+A file counts only among the ranks that have loaded it, because rank 0 and older processes often
+have more modules than the others.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+
+from resilient.code.loading import CODE, NOT_KEPT
+from resilient.errors import ConfigError
+
+
+def own_description() -> bytes:
+    """Return what this rank runs, at the end of its set-up."""
+    CODE.end_set_up()
+    return json.dumps(CODE.describe(), sort_keys=True).encode()
+
+
+def compare(descriptions: Sequence[bytes]) -> None:
+    """Raise ConfigError if two ranks run different code.
+
+    A file that no rank keeps may differ. It is newer than the job, so the script may have made it.
+    """
+    ranks: dict[str, dict[str, int]] = {}  # for each name, the first rank with each value
+    kept = set()
+    for description in dict.fromkeys(descriptions):
+        rank = descriptions.index(description)
+        for name, (value, is_kept) in json.loads(description).items():
+            ranks.setdefault(name, {}).setdefault(value, rank)
+            kept.update([name] if is_kept else [])
+    for name in sorted(kept):
+        if len(ranks[name]) > 1:
+            (one, first), (other, second), *_ = ranks[name].items()
+            advice = f", or give this file the line `{NOT_KEPT}`" if name.endswith(".py") else ""
+            raise ConfigError(
+                f"the ranks run different code: {name} is {one} on rank {first} and {other} on "
+                f"rank {second}. Start the job again with the same files and packages on all "
+                f"nodes{advice}"
+            )

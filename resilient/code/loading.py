@@ -1,0 +1,434 @@
+"""Gives a process the source files of its code version, whatever the disk has by now.
+
+The first processes of a job import from disk, and remember what they have read. A script without a
+train function never gets further, so it behaves as under torchrun. At the train function, one
+process of each node takes a version (version.py) and puts it on the shelf (shelf.py). The leader
+chooses one of these versions for the job. From then on, each import gets its source from the shelf.
+Only the source is replaced, so a module has its usual path and its usual loader.
+
+A file is *generated* if the script makes it. Such a file is always read from disk, and is never
+compared. Linux does not say who has written a file, so these three kinds count as generated:
+
+* a file that is written while a process sets up, and that no process has imported before;
+* a file that has changed when a process loads it a second time, as with `importlib.reload`;
+* a file that has the line `NOT_KEPT`.
+
+A line names each file for which this may have been the wrong choice.
+"""
+
+from __future__ import annotations
+
+import importlib
+import io
+import linecache
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.util import cache_from_source, decode_source, spec_from_file_location
+from multiprocessing import spawn
+from typing import Any
+
+from resilient.code import shelf as tables
+from resilient.code import version as versions
+from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to
+from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
+from resilient.errors import ConfigError
+from resilient.imports import is_library
+from resilient.patches import around, patch
+from resilient.stderr import say
+
+NOT_KEPT = "# resilient: read from disk"
+POLL_S = 0.005
+_CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE
+_SKEW_NS = 10**9  # the clock of a file server may be ahead by so much
+
+
+class ProcessCode:
+    """The code of this process. It does nothing in a process that no agent has started.
+
+    Attributes:
+        digest: names the version of this process; "" while it has none.
+        loaded: the source that this process runs, by the path of each file.
+    """
+
+    def __init__(self) -> None:
+        self.digest = ""
+        self.loaded: dict[str, bytes] = {}
+        self._shelf: Shelf
+        self._folders: Folders
+        self._version: CodeVersion | None = None
+        self._is_watching = self._has_begun = False
+        self._is_of_job = False  # the leader has named `digest`
+        self._package = ""  # that of `-m`, which belongs to the script even if it is installed
+        self._first_path: list[str] = []
+        self._generated: set[str] = set()  # the paths of those that came before the version
+        self._kept_folders: set[str] = set()
+        self._loads: set[tuple[str, str]] = set()  # modules and paths, without those of older calls
+        self._loads_of_preamble: set[tuple[str, str]] | None = None
+        self._set_ups: list[tuple[int, int]] = []  # from when to when this process has set up
+        self._set_up_ns: int | None = None  # since when it does so now
+
+    # ------------------------------------------------------------ the life of a process
+
+    def watch(self, module: str = "") -> None:
+        """Remember the source of each later import. module: the argument of `-m`."""
+        self._package = module.partition(".")[0] or self._package
+        if not self._is_watching:
+            self._is_watching = True
+            patch(SourceFileLoader, "get_code", self._wrap_get_code)
+
+    def begin(self, paths: tuple[str, ...], base: str, digest: str, module: str = "") -> bool:
+        """Prepare a new process for the script.
+
+        Args:
+            paths, base: see `Shelf` and `Folders`.
+            digest: the version that the leader has named, or "".
+
+        Returns:
+            False if the zygote has imported files of another version.
+
+        Raises:
+            ConfigError: this node cannot get the version.
+        """
+        self.watch(module)
+        self._shelf, self._folders, self._has_begun = Shelf(paths), Folders(base), True
+        self._first_path, self._is_of_job = sys.path[1:], bool(digest)
+        self.digest = digest or self._shelf.text(tables.FIRST, "")
+        version = self._wait_for(self.digest) if self.digest else None
+        self._set_up_ns = time.clock_gettime_ns(_CLOCK_OF_FILES)
+        return version is None or self._use(self.digest, version)
+
+    def reach_train_function(self) -> None:
+        """Take a version, unless this process has one."""
+        self.end_set_up()
+        if self._has_begun and self._version is None:
+            try:
+                digest, version = self._take(self.digest)
+                self._use(digest, version)
+            except OSError as error:
+                say(f"the code cannot be kept, so do not edit it while the job runs: {error}")
+
+    def enter(self, digest: str) -> bool:
+        """Begin the set-up of a generation. Return False if its version needs a new process."""
+        if not (self._has_begun and digest):
+            return True
+        if self._loads_of_preamble is None:
+            self._loads_of_preamble = self._loads
+        self._loads = set(self._loads_of_preamble)
+        if digest != self.digest or self._version is None:
+            if self._is_of_job and digest != self.digest:
+                return False
+            if not self._use(digest, self._wait_for(digest) or self._take(digest)[1]):
+                return False
+        self._is_of_job, self._set_up_ns = True, time.clock_gettime_ns(_CLOCK_OF_FILES)
+        return True
+
+    def end_set_up(self) -> None:
+        """Note that the script waits or trains, so that a changed file is an edit from now on."""
+        if self._set_up_ns is not None:
+            self._set_ups.append((self._set_up_ns, time.time_ns()))
+            self._set_up_ns = None
+
+    def describe(self) -> dict[str, tuple[str, bool]]:
+        """Return the releases and the checksums that the ranks compare; see comparison.py."""
+        if self._version is None:
+            return {}
+        found = {name: (release, True) for name, release in _imported_releases().items()}
+        self._note(IMPORTED, dict.fromkeys(found, ""))
+        for name, source in self._own_files().items():
+            found[name] = checksum(source)[:16], bool(self._checksum_of(name))
+        return found | {"the code version": (self.digest, True)}
+
+    # ------------------------------------------------------------ getting a version
+
+    def _wait_for(self, digest: str) -> CodeVersion | None:
+        """Wait until the agent has a version. None: this node must take it from its own files."""
+        while (version := version_on(self._shelf, digest)) is None:
+            if self._shelf.has(tables.LOST, digest):
+                break
+            if refusal := self._shelf.text(tables.REFUSALS, digest):
+                raise ConfigError(refusal)
+            time.sleep(POLL_S)
+        return version
+
+    def _take(self, lost: str) -> tuple[str, CodeVersion]:
+        """Return the version of this node's files. lost: the digest that it gets, or ""."""
+        shelf, until_s = self._shelf, time.monotonic() + versions.SEARCH_S
+        self._note_loaded()
+        pid = shelf.claim(f"search {lost}")
+        while True:
+            digest = lost or shelf.text(tables.FIRST, "")
+            if (version := version_on(shelf, digest)) is not None:
+                return digest, version
+            if pid != os.getpid() and os.path.exists(f"/proc/{pid}") and time.monotonic() < until_s:
+                time.sleep(POLL_S)
+                continue
+            roots = map(self._folders.name_of, self._roots())
+            releases = versions.installed_releases(self._first_path)
+            own = self._own_files()
+            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
+            version.put_on(shelf, lost or version.digest)
+            shelf.put(tables.FIRST, {"": lost or version.digest})
+
+    def _roots(self) -> list[str]:
+        """Return the folders from which the script imports, with the most likely ones first."""
+        packages = [os.path.dirname(path) for path in [*self.loaded] if "/__init__." in path]
+        others = [self._folders.base, *(entry for entry in sys.path if isinstance(entry, str))]
+        for finder in sys.meta_path:  # `pip install -e` may add a finder instead of a folder
+            if (module := str(getattr(finder, "__module__", ""))).startswith("__editable__"):
+                places = getattr(sys.modules.get(module), "MAPPING", {})
+                others += [places[name] for name in places if name not in versions.PLATFORM]
+        return [*packages, *(folder for folder in others if not is_library(folder))]
+
+    def _use(self, digest: str, version: CodeVersion) -> bool:
+        """Take all further files from a version, if it has those that this process has loaded."""
+        own = self._own_files()
+        checksums = {name: checksum(source) for name, source in own.items()}
+        if any(version.files.get(name, value) != value for name, value in checksums.items()):
+            return False
+        self._note_loaded()
+        for name in own.keys() - version.files.keys():
+            self._add(digest, name, own[name])
+        if self._version is None:
+            if sys.excepthook is sys.__excepthook__:  # this one would show the lines on disk
+                patch(sys, "excepthook", lambda _: traceback.print_exception)
+            patch(linecache, "updatecache", around(self._read_lines))
+            patch(spawn, "get_preparation_data", around(self._prepare_child))
+            is_usual = PathFinder in sys.meta_path
+            sys.meta_path.insert(sys.meta_path.index(PathFinder) if is_usual else 0, self)
+        self.digest, self._version = digest, version
+        folders = {os.path.dirname(name) for name in version.files}
+        self._kept_folders = set(map(self._folders.path_of, folders))
+        return True
+
+    def _own_files(self) -> dict[str, bytes]:
+        """Return the loaded files that are not generated, by their names."""
+        name_of = self._folders.name_of
+        generated = self._shelf.keys(GENERATED).union(map(name_of, self._generated))
+        files = {name_of(path): source for path, source in dict(self.loaded).items()}
+        return {name: source for name, source in files.items() if name not in generated}
+
+    def _note_loaded(self) -> None:
+        name_of, loaded = self._folders.name_of, self.loaded
+        self._note(GENERATED, {name_of(path): checksum(loaded[path]) for path in self._generated})
+        self._note(IMPORTED, dict.fromkeys([*self._own_files(), *_imported_releases()], ""))
+
+    def _note(self, table: str, values: dict[str, str]) -> None:
+        with suppress(OSError):  # a full memory must not fail an import
+            self._shelf.put(table, values)
+
+    def _add(self, digest: str, name: str, source: bytes) -> None:
+        with suppress(OSError):  # the ranks still compare the file
+            self._shelf.put(SOURCES, {checksum(source): source})
+            self._shelf.put(additions_to(digest), {name: checksum(source)})
+
+    # ------------------------------------------------------------ choosing the source of a file
+
+    def load(self, module: str, path: str) -> bytes | None:
+        """Return the source that this process must run for a file. None: there is none."""
+        source = read_file(path)
+        if self._version is not None:
+            source = self._choose(module, path, source)
+        elif source is not None:
+            is_written = module != "__main__" and self._is_of_set_up(path)
+            if is_written or _opts_out(source):
+                self._generated.add(path)
+        if source is not None:
+            self.loaded[path] = source
+            self._loads.add((module, path))
+            linecache.cache.pop(path, None)
+        return source
+
+    def _choose(self, module: str, path: str, on_disk: bytes | None) -> bytes | None:
+        name = self._folders.name_of(path)
+        kept = self._shelf.get(SOURCES, self._checksum_of(name))
+        if on_disk is not None and self._is_generated(module, path, on_disk, kept):
+            self._note(GENERATED, {name: checksum(on_disk)})
+            return on_disk
+        is_first = not self._shelf.has(IMPORTED, name)
+        self._note(IMPORTED, {name: ""})
+        if kept is None:
+            return None if on_disk is None else self._take_unknown(name, path, on_disk)
+        if kept != on_disk:
+            text = f"{name} is different on disk, but the job keeps its own version of each module"
+            advice = f". If the script writes this file, give it the line `{NOT_KEPT}`"
+            self._say_once(text + advice * is_first, topic="" if is_first else "edits")
+        return kept
+
+    def _is_generated(self, module: str, path: str, on_disk: bytes, kept: bytes | None) -> bool:
+        name, is_of_set_up = self._folders.name_of(path), self._is_of_set_up(path)
+        if _opts_out(on_disk if kept is None else kept):
+            return True
+        if first := self._shelf.text(GENERATED, name):
+            has_changed = first != checksum(on_disk)
+        elif is_of_set_up and not self._shelf.has(IMPORTED, name):
+            return True
+        else:
+            is_again = (module, path) in self._loads or _is_reloading(module)
+            has_changed = is_again and on_disk != self.loaded.get(path, kept)
+        if has_changed and not is_of_set_up:
+            self._say_once(
+                f"{name} has changed, and is read from disk because the script seems to write or "
+                "to reload it. The ranks may run different versions of this file"
+            )
+        return bool(first) or has_changed
+
+    def _take_unknown(self, name: str, path: str, on_disk: bytes) -> bytes:
+        """Return the source of a file that the shelf lacks, and keep it if it is an old file."""
+        assert self._version is not None
+        if wanted := self._checksum_of(name):
+            if wanted != checksum(on_disk):
+                self._say_once(f"this node runs another {name} than the job, which cannot send it")
+        elif _times_ns(path)[0] < self._version.taken_ns:
+            self._add(self.digest, name, on_disk)
+        elif os.path.dirname(self._folders.path_of(name)) in self._kept_folders:
+            self._say_once(f"{name} is newer than the job's code, and is read from disk", "new")
+        return on_disk
+
+    def _checksum_of(self, name: str) -> str:
+        """Return the checksum that a file has in the version, or ""."""
+        assert self._version is not None
+        return self._version.files.get(name) or self._shelf.text(additions_to(self.digest), name)
+
+    def _is_of_set_up(self, path: str) -> bool:
+        """Return whether a file was written while this process was setting up."""
+        now = [] if self._set_up_ns is None else [(self._set_up_ns, time.time_ns() + _SKEW_NS)]
+        changed_ns = _times_ns(path)[1]
+        return any(start <= changed_ns <= end for start, end in (*self._set_ups, *now))
+
+    def _say_once(self, line: str, topic: str = "") -> None:
+        """Print a line, unless a process of this node has printed one on the same topic."""
+        task = f"{self.digest} {topic or line}"
+        with suppress(OSError):
+            if not self._shelf.has(tables.CLAIMS, task) and self._shelf.claim(task) == os.getpid():
+                say(line)
+
+    # ------------------------------------------------------------ Python's ways to a source
+
+    def _wrap_get_code(self, below: Callable[..., Any]) -> Callable[..., Any]:
+        def get_code(loader: SourceFileLoader, fullname: str) -> Any:
+            path, package = os.fspath(loader.path), loader.name.partition(".")[0]
+            if package in versions.PLATFORM or (is_library(path) and package != self._package):
+                if package == loader.name:
+                    self._check_library(package, path)
+                return below(loader, fullname)
+            if (source := self.load(loader.name, os.path.abspath(path))) is None:
+                return below(loader, fullname)
+            # Python accepts a compiled file after an edit that keeps the size and the second.
+            with suppress(OSError, SyntaxError, ValueError):
+                times_ns = _times_ns(path)
+                if read_file(path) == source:
+                    code, compiled_ns = below(loader, fullname), _times_ns(cache_from_source(path))
+                    if _times_ns(path) == times_ns and not 0 < compiled_ns[1] <= times_ns[1]:
+                        return code
+            return loader.source_to_code(source, path)
+
+        return get_code
+
+    def _check_library(self, package: str, path: str) -> None:
+        if self._version is None or not self._shelf.has(tables.FIRST, ""):
+            return  # a node that came later may have installed its packages later
+        if _times_ns(path)[0] > self._version.taken_ns:
+            self._say_once(
+                f"the package {package} was installed while the job ran, so old and new processes "
+                "may have different versions of it",
+                "packages",
+            )
+
+    def find_spec(self, module: str, path: Sequence[str] | None, target: Any = None) -> Any:
+        """Find a module of the version, even if its file was deleted or has become a package."""
+        assert self._version is not None
+        entries = [entry for entry in (sys.path if path is None else path) if type(entry) is str]
+        portions = []
+        for index, entry in enumerate(entries):
+            if is_library(entry) and module.partition(".")[0] != self._package:
+                continue
+            with suppress(OSError):  # the working directory may be gone
+                stem = os.path.join(os.path.abspath(entry), module.rpartition(".")[2])
+                for file in (f"{stem}/__init__.py", f"{stem}.py"):
+                    if self._folders.name_of(file) in self._version.files:
+                        return _spec_of(module, file, entries[: index + 1])
+                if self._folders.real(stem) in self._kept_folders and not os.path.isdir(stem):
+                    portions.append(stem)
+        if not portions or PathFinder.find_spec(module, entries) is not None:
+            return None
+        spec = ModuleSpec(module, None, is_package=True)
+        spec.submodule_search_locations = portions
+        return spec
+
+    def _read_lines(self, below: Any, filename: str, *args: Any, **kwargs: Any) -> Any:
+        """Give `inspect` and `traceback` the source that runs."""
+        with suppress(OSError, SyntaxError, ValueError, TypeError, KeyError):
+            source = self.loaded[os.path.abspath(filename)]
+            lines = [f"{line}\n" for line in decode_source(source).removesuffix("\n").split("\n")]
+            # Without a time, `checkcache` does not compare the entry with the disk.
+            linecache.cache[filename] = len(source), None, lines, filename
+            return lines
+        return below(filename, *args, **kwargs)
+
+    def _prepare_child(self, below: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        """Give the version to a process that `multiprocessing` starts in a fresh interpreter."""
+        data = below(*args, **kwargs)
+        own = self._shelf.paths, self._folders.base, self.digest, self._package
+        return {**data, "resilient": _ChildStart(data.get("init_main_from_path"), *own)}
+
+
+CODE = ProcessCode()
+
+
+class _ChildStart:
+    """An argument for a child process, which calls `_begin_in_child` before the script runs."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self._arguments = arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _begin_in_child, self._arguments
+
+
+def _begin_in_child(main: str | None, *arguments: Any) -> None:
+    def open_code(below: Any, path: str) -> Any:
+        source = (CODE.loaded.get(path) or CODE.load("__main__", path)) if path == main else None
+        return below(path) if source is None else io.BytesIO(source)
+
+    CODE.begin(*arguments)
+    CODE.end_set_up()
+    patch(io, "open_code", around(open_code))
+
+
+def _spec_of(module: str, file: str, entries: list[str]) -> ModuleSpec | None:
+    """Return the spec for a kept file in the last of these folders. None: Python finds this file
+    itself, or finds something that has always come before it."""
+    usual = PathFinder.find_spec(module, entries)
+    origin = os.path.abspath(usual.origin) if usual is not None and usual.origin else ""
+    stem = file.removesuffix(".py").removesuffix("/__init__")
+    is_moved = origin in (f"{stem}.py", f"{stem}/__init__.py") and not os.path.exists(file)
+    return spec_from_file_location(module, file) if is_moved or not origin else None
+
+
+def _opts_out(source: bytes) -> bool:
+    return f"\n{NOT_KEPT}".encode() in b"\n" + source
+
+
+def _is_reloading(module: str) -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    reloads = (frame for frame in frames if frame.f_globals is vars(importlib))
+    return any(f.f_code.co_name == "reload" and f.f_locals.get("name") == module for f in reloads)
+
+
+def _times_ns(path: str) -> tuple[int, int]:
+    """Return the times at which a file was modified and changed, or zeros."""
+    with suppress(OSError):
+        status = os.stat(path)
+        return status.st_mtime_ns, status.st_ctime_ns
+    return 0, 0
+
+
+def _imported_releases() -> dict[str, str]:
+    modules = {name: sys.modules.get(name) for name in versions.MAIN_LIBRARIES}
+    found = {name: getattr(modules[name], "__version__", None) for name in modules}
+    return versions.PYTHON | {name: str(release) for name, release in found.items() if release}

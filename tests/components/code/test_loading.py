@@ -1,0 +1,119 @@
+"""A later process imports what the first one would have imported, unless the script writes it."""
+
+import os
+import py_compile
+import re
+import shutil
+
+import pytest
+
+from resilient.code import version
+from resilient.code.comparison import compare
+from resilient.code.loading import NOT_KEPT
+from resilient.code.shelf import Shelf
+from resilient.errors import ConfigError
+from tests.components.code.processes import Node
+
+OLD, NEW = "def f(): return 'old'\n", "def f(): return 'new'\n"
+
+
+def test_no_edit_reaches_a_later_process(tmp_path):
+    node = Node(tmp_path)
+    names = "early", "late", "broken", "moved", "package/__init__", "package/inner", "space/inner"
+    node.write({f"{name}.py": OLD for name in (*names, "not-searched/missed")})
+    missed = "sys.path.append('not-searched'); import missed"
+    node.run("import early", missed)
+    assert node.lines == ""
+    node.write(dict.fromkeys(["early.py", "late.py", "not-searched/missed.py"], NEW))
+    node.write({"broken.py": "def f(", "moved/__init__.py": NEW})
+    py_compile.compile(tmp_path / "late.py")
+    (tmp_path / "moved.py").unlink()
+    shutil.rmtree(tmp_path / "package")
+    shutil.rmtree(tmp_path / "space")
+    training = f"""{missed}, inspect, late, broken, moved, package.inner, space.inner
+for module in early, late, broken, moved, package, package.inner, space.inner, missed:
+    assert (module.f(), inspect.getsource(module.f)) == ('old', {OLD!r}), module
+print(late.__file__)"""
+    assert node.run("import early", training) == str(tmp_path / "late.py")
+    assert "early.py is different on disk" in node.lines
+
+
+def test_a_stale_compiled_file_is_not_used(tmp_path):
+    node, path = Node(tmp_path), tmp_path / "recipe.py"
+    path.write_text(OLD)
+    py_compile.compile(path)
+    before = path.stat()
+    path.write_text(NEW)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert node.run("import recipe; print(recipe.f())") == "new"
+
+
+def test_a_spawned_process_gets_the_kept_script_and_modules(tmp_path):
+    node = Node(tmp_path)
+    node.write({"main.py": "import recipe; print(recipe.f())", "recipe.py": OLD})
+    training = f"""
+import multiprocessing
+__file__ = os.path.abspath('main.py')
+os.unlink('main.py'); Path('recipe.py').write_text({NEW!r})
+multiprocessing.get_context('spawn').Process(target=int).start()"""
+    assert node.run("", training) == "old"
+
+
+def test_generated_files_come_from_disk_and_are_not_compared(tmp_path):
+    node = Node(tmp_path)
+    node.write({"early.py": "", "inside.py": "", "again.py": "", "marked.py": NOT_KEPT})
+    preamble = """
+def make(name, load=importlib.import_module):
+    Path(f'{name}.py').write_text(f'pid = {os.getpid()}')
+    assert load(name).pid == os.getpid(), name
+make('early')
+import again"""
+    training = """
+CODE.enter(CODE.digest); make('inside'); CODE.end_set_up()
+import time; time.sleep(0.02)  # the clock of files is coarse
+make('marked'); make('fresh'); make('again', lambda name: importlib.reload(again))
+print(comparison.own_description().decode())"""
+    first = node.run(preamble, training)
+    assert re.findall(r"resilient: (\S+)", node.lines) == ["fresh.py", "again.py"]
+    compare([first.encode(), node.run(preamble, training).encode()])
+
+
+def test_ranks_compare_only_what_both_have_loaded(tmp_path):
+    found = []
+    for name, text in ("a", OLD), ("b", NEW):
+        node = Node(tmp_path / name)
+        node.write({"not-searched/recipe.py": text, f"not-searched/{name}.py": ""})
+        show = "print(comparison.own_description().decode())"
+        training = f"sys.path.append('not-searched'); import {name}; {show}; import recipe; {show}"
+        found += node.run("", training).encode().splitlines()
+    compare(found[:3])
+    with pytest.raises(ConfigError, match=r"recipe.py is \w+ on rank 1 and \w+ on rank 3"):
+        compare(found)
+
+
+def test_the_search_is_bounded(tmp_path, monkeypatch):
+    monkeypatch.setattr(version, "MAX_ENTRIES", 8)
+    node = Node(tmp_path)
+    left_out = ["c/d/e/f/deep.py", "run-1/copy.py", *(f"data/f{n}.py" for n in range(9))]
+    node.write(dict.fromkeys(["__init__.py", "a/b/near.py", *left_out], ""))
+    (tmp_path / "loop").symlink_to(".")
+    os.mkfifo(tmp_path / "pipe.py")
+
+    def found():
+        return set(
+            version.take(node.shelf, version.Folders(str(tmp_path)), ["."], {}, (), {}).files
+        )
+
+    assert found() == {"__init__.py", "a/b/near.py"}
+    monkeypatch.setattr(version, "MAX_FOLDERS", 2)
+    assert found() == {"__init__.py"}
+
+
+def test_a_killed_writer_spoils_no_entry_of_the_shelf():
+    shelf = Shelf.create()
+    shelf.put("table", {"a": "first"})
+    with open(shelf.paths[0], "ab") as index:
+        index.write(b'\n["table", false, {"b": [1')
+    assert shelf.keys("table") == {"a"}
+    Shelf(shelf.paths).put("table", {"a": "second", "b": "whole"})
+    assert shelf.texts("table") == {"a": "first", "b": "whole"}
