@@ -15,6 +15,7 @@ EXIT_CODES = {
     Outcome.DRAINED: 75,
     Outcome.NOT_SAVED: 74,
     Outcome.UNREADABLE: 74,
+    Outcome.OUTAGE: 74,
     Outcome.UNFIT: 69,
 }
 

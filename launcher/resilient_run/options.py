@@ -445,6 +445,9 @@ TABLE = {
            "local rank is not used any more.", default=10),
     Option("--rendezvous-timeout SECONDS", JOB, "The time to wait for replacements. Then the job "
            "continues without them, if it may train on fewer ranks.", default=60, read=_positive),
+    Option("--outage-timeout SECONDS", JOB, "The time for which the job tries again after errors "
+           "of a storage, a connection or a service. Then it ends with 74.", default=900,
+           read=_positive),
     Option("--node-test-timeout SECONDS", JOB, "The time for all rounds of a node test, which "
            "finds a node with a bad link or device. With 0, nodes are not tested.", default=180,
            read=lambda seconds: seconds and _positive(seconds)),

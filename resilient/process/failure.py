@@ -22,6 +22,7 @@ from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.gradients import allreduce
 from resilient.imports import user_line
 from resilient.loop import votes
+from resilient.outages import outage_of
 from resilient.patches import around, patch
 from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
 from resilient.state.moving import transfer
@@ -66,6 +67,7 @@ def describe(
         reentered,
         exit_code=exit_code_of(error.__context__),
         checkpoint=bad_checkpoint_of(error),
+        outage=outage_of(error) if harm is Harm.NONE else "",
         batch=batch and replace(batch, samples=_encodable(batch.samples[:MAX_TEXT_CHARS])),
     )
 

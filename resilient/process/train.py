@@ -42,6 +42,7 @@ from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.injector import Injector
 from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
+from resilient.outages import outage_of
 from resilient.process import failure, heap, idle_rank_transfer, new_process, preamble, unseeded
 from resilient.process.agent_client import AgentClient
 from resilient.process.rehearsal import Rehearsed, rehearse
@@ -674,7 +675,7 @@ class _Worker:
             nccl.aborts.begin()
             harm = harm_of(error, context.device)
             is_early = call is None or not call.steps.is_protected
-            is_own = is_early and not client.is_aborted(start.generation)
+            is_own = is_early and not client.is_aborted(start.generation) and not outage_of(error)
             # Until the first commit, a survivor needs more memory than a new process.
             is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
             may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
@@ -927,6 +928,8 @@ class _Worker:
                 reentered=reentered and not in_collective,
                 batch=None if in_collective else batch,
             )
+            if call is None and info.checkpoint is None:  # a connection within the job has failed
+                info = replace(info, outage="")
             if isinstance(error, NameError) and call is not None and call.steps.follows_empty_pass:
                 empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)
                 info = replace(info, empty_pass=empty)
@@ -1071,7 +1074,8 @@ class _Worker:
             step = self._find_checkpoint(order.damaged_steps, order.last_step)
             answer = ev.Persisted(wire.SELF, step)
         except Exception as error:
-            answer = ev.Persisted(wire.SELF, None, f"{type(error).__name__}: {error}")
+            note = f"{type(error).__name__}: {error}"
+            answer = ev.Persisted(wire.SELF, None, note, outage=outage_of(error))
         self._client.send(answer)
 
     def _prepare_disk(self, start: wire.Start, predecessor: Page | None) -> None:

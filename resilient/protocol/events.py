@@ -394,6 +394,7 @@ class Persisted(Message, frozen=True):
         note: why the write or the look has failed; "" if it has not.
         attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
         poison: the write has failed because of this, so no further attempt with this copy helps.
+        outage: the look has failed because of this; see `ErrorInfo`.
     """
 
     worker: Worker
@@ -401,6 +402,7 @@ class Persisted(Message, frozen=True):
     note: str = ""
     attempt: int = 0
     poison: Poison | None = None
+    outage: str = ""
 
 
 class DrainRequested(Message, frozen=True):
@@ -507,6 +509,8 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.ORPHANS: NodeJoined,
     WaitKind.NODE_TEST: NodeTested,
     WaitKind.NETWORK: TimePassed,
+    WaitKind.OUTAGE: TimePassed,
+    WaitKind.NEXT_START: TimePassed,
     WaitKind.WORKERS: WorkerReady,
     WaitKind.RETURNED: WorkerInterrupted,
     WaitKind.SCAN: Persisted,

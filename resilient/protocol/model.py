@@ -273,6 +273,12 @@ class Fault(Struct, frozen=True):
     def anomaly(self) -> Anomaly | None:
         return None if self.error is None else self.error.anomaly
 
+    @property
+    def is_outage(self) -> bool:
+        """Whether an error of an outage has ended the train function or the preamble."""
+        is_own = self.kind in (FaultKind.RAISED, FaultKind.DIED)
+        return is_own and self.error is not None and self.error.is_outage
+
 
 Symptom: TypeAlias = tuple[int, str, str]
 """The step, the kind and the place of an error, a crash or a hang; see `Durable.errors_seen`."""
@@ -768,6 +774,7 @@ class Outcome(Enum):
     DRAINED = "drained"
     NOT_SAVED = "not saved"  # the job has finished or stopped, but its newest step is not on disk
     UNREADABLE = "unreadable"  # the storage does not deliver the checkpoint that the job needs
+    OUTAGE = "outage"  # a storage, a connection or a service has failed for too long
     UNFIT = "unfit"  # this node never got a rank
     SCRIPT_FAILED = "script failed"  # an unmodified script failed; the job has its exit code
     SIGNALLED = "signalled"  # an unmodified script was stopped by a signal
@@ -818,6 +825,7 @@ class Config(Struct, frozen=True):
         lease_s: the time that the lease of a node lasts without a renewal.
         node_test_timeout_s: the time in which a node must end its part of a node test. 0: the job
             tests no nodes.
+        outage_timeout_s: the job ends if an outage has stopped it for this long.
         skips_nan: the job skips a step that poisons the state each time. Otherwise it ends.
         max_skips: how often this start of the job may decide to skip steps.
         skipped_steps: the steps that the user has chosen to skip.
@@ -846,6 +854,7 @@ class Config(Struct, frozen=True):
     orphan_timeout_s: float = 300.0
     lease_s: float = 10.0
     node_test_timeout_s: float = 0.0
+    outage_timeout_s: float = 900.0
     skips_nan: bool = False
     max_skips: int = 10
     skipped_steps: StepSpans = ()
@@ -896,6 +905,7 @@ class WaitKind(Enum):
     ORPHANS = "orphans"  # the last generation may still train on unreachable nodes
     NODE_TEST = "node test"  # the nodes test their links and their devices
     NETWORK = "network"  # the job cannot train on the nodes that have passed, and tests again soon
+    OUTAGE = "outage"  # something outside the job fails, and the job tries again soon
     WORKERS = "workers"  # workers have not reached the train function yet
     RETURNED = "returned"  # the workers of a node that is back are still in their old generation
     SCAN = "scan"  # a worker looks for the newest checkpoint on disk
@@ -903,7 +913,8 @@ class WaitKind(Enum):
     RESTORE = "restore"  # the ranks restore the state
     SCALE_UP = "scale-up"  # standby nodes are ready, but the generation is too young to end it
     NEXT_TEST = "next test"  # the job trains, and tests its nodes without ranks from time to time
-    SAME_FAULT = "same fault"  # after an exchange, the other ranks get the time to fail, too
+    NEXT_START = "next start"  # the job trains, and an outage has ended workers without a rank
+    SAME_FAULT = "same fault"  # in a comparison, the other ranks get the time to fail, too
     LEAVE = "leave"  # the ranks leave the aborted generation
     LAST_SOURCE = "last source"  # the same, in the extra time for the only copies of the state
     LAST_WRITE = "last write"  # the newest step is written to disk before the job ends

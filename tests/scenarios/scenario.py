@@ -52,6 +52,7 @@ of each that is inside on these nodes (on all, if none is named).
                                  or not the first shard. "refused": the storage has failed
     failed w0 none damaged=40    the checkpoint of this step is damaged; unreadable=: the storage
                                  has failed
+    failed w0 outage step=40     a storage has failed; "exited w0 1 raised outage": in the preamble
     failed w0 poison step=40     its state is not finite; "persisted w0 poison=40": that of a write
     failed w0 wrong=1 step=36    this step has given a NaN, which began on rank 1
     failed w0 first step=36      the ranks want to compute this step again
@@ -324,7 +325,11 @@ def _error(line: Line) -> ErrorInfo:
     step = line.number("damaged") or line.number("unreadable")
     bad = BadCheckpoint(step, "bad", "damaged" in line.options) if step else None
     flags = {"reentered": "reentered" in line.words, "in_section": "section" in line.words}
-    return ErrorInfo(name, where, harm=harm, checkpoint=bad, **flags)
+    return ErrorInfo(name, where, harm=harm, checkpoint=bad, outage=_outage(line), **flags)
+
+
+def _outage(line: Line) -> str:
+    return "OSError: stale" * ("outage" in line.words)
 
 
 def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
@@ -349,7 +354,8 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
 def _exited(line: Line, state: JobState) -> ev.Event:
     steps = line.number("step", 0), line.number("persisted")
     place = line.options.get("at", "")
-    error = ErrorInfo("builtins.OSError", place) if "raised" in line.words else None
+    error = ErrorInfo("builtins.OSError", place, outage=_outage(line))
+    error = error if "raised" in line.words else None
     return ev.WorkerExited(
         line.worker(),
         int(line.words[1]),

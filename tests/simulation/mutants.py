@@ -63,6 +63,7 @@ from resilient_run.decisions.job import (
 )
 from resilient_run.decisions.members import exchange, membership, next_members, standby, waits
 from resilient_run.decisions.members.membership import Membership
+from resilient_run.decisions.outages import pauses, trials
 from resilient_run.decisions.state import Ending, JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
@@ -861,6 +862,41 @@ def does_not_look_for_the_one_before(
     return not state.damaged_steps and right(state, *rest)
 
 
+@mistake((policy, "_judge_outage"), seed=0, family="outages")
+def counts_an_outage_as_a_bug(right: Callable[..., Any], state: JobState) -> None:
+    """The error of an outage is counted like any other one."""
+
+
+@mistake((pauses, "_pause_s"), seed=0, family="outages")
+def pauses_do_not_grow(right: Callable[..., float], *_: Any) -> float:
+    """The job tries again each second."""
+    return 1.0
+
+
+@mistake((pauses, "_is_time_over"), seed=0, family="outages")
+def waits_only_a_minute(right: Callable[..., bool], state: JobState) -> bool:
+    """The job ignores the time that the user allows for an outage."""
+    return state.outage is not None and state.outage.waited_s > 60
+
+
+@mistake((trials, "_has_stayed"), seed=0, family="outages")
+def blames_a_node_for_a_server(right: Callable[..., bool], state: JobState) -> bool:
+    """An error that has followed its rank in an exchange counts against the node."""
+    return state.exchange is not None
+
+
+@mistake((trials, "_replace_proven"), seed=4, family="outages")
+def replaces_a_stale_node_late(right: Callable[..., bool], draft: Any, nodes: Any) -> bool:
+    """A node with a stale mount keeps its ranks for minutes, although a standby node waits."""
+    return draft.state.outage.waited_s > 200 and right(draft, nodes)
+
+
+@mistake((trials, "_is_safe"), seed=8, family="outages")
+def keeps_stale_handles(right: Callable[..., bool], *_: Any, **__: Any) -> bool:
+    """No rank gets a new process in an outage."""
+    return False
+
+
 @mistake((policy, "_judge_checkpoint"), seed=2, **_DISK)
 def reads_a_checkpoint_once(right: Callable[..., Any], state: JobState) -> Any:
     """A single error of the storage ends the job."""
@@ -884,7 +920,7 @@ def believes_in_a_damaged_checkpoint(
 # ---------------------------------------------------------------- broken machines
 
 
-@mistake((machines, "_suspect"), seed=2, has_machines=True)
+@mistake((machines, "suspect"), seed=2, has_machines=True)
 def uses_no_standby_node(right: Callable[..., bool], *_: Any, **__: Any) -> bool:
     """A node with many faults keeps its ranks, although a standby node waits."""
     return False

@@ -74,7 +74,7 @@ from resilient_run.zygote import scratch
 SHOW_S = 0.25
 STORE_LINGER_S = 0.25
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
-WHILE_TRAINING = (WaitKind.SCALE_UP, WaitKind.NEXT_TEST)  # these waits delay nothing
+WHILE_TRAINING = (WaitKind.SCALE_UP, WaitKind.NEXT_TEST, WaitKind.NEXT_START)  # they delay nothing
 SUCCESSFUL = (Outcome.DONE, Outcome.DRAINED, Outcome.SIGNALLED)
 ZYGOTE = "the zygote (the process that workers are forked from)"
 LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"

@@ -303,6 +303,7 @@ def _make_config(
         makes_copies=args.memory_checkpoint_every != 0 or args.checkpoint_every > 0,
         last_write_timeout_s=args.last_write_timeout,
         node_test_timeout_s=args.node_test_timeout,
+        outage_timeout_s=args.outage_timeout,
         skips_nan=args.on_nan == "skip",
         max_skips=args.max_skips,
         skipped_steps=() if args.roll_back else args.skip_steps or (),  # see `CheckpointOptions`

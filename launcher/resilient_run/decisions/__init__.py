@@ -6,5 +6,6 @@ They use no clock, no socket and no torch. resilient/protocol has their events a
     members/             who can be in the next generation, and at which place
     faults/              what a fault means: its root cause, and who is to blame
     job/                 what the leader does about it
+    outages/             what it does while something outside the job fails
     cluster/             how the nodes agree: leases, the leader, and the order of the changes
 """

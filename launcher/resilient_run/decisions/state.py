@@ -182,10 +182,39 @@ class RollBack(Struct, frozen=True):
     has_disk: bool
 
 
+class Outage(Struct, frozen=True):
+    """An outage in progress; see outages/pauses.py and outages/trials.py.
+
+    Attributes:
+        text: its newest error, for people.
+        step: it is over when the job has committed a later step.
+        num_failures: the number of attempts that have failed.
+        waited_s: for how long it had stopped the job at the last failure or plan.
+        skipped_at: the last two steps at which it has ended code that does not run again.
+        nodes: those that have failed in the last attempt.
+        proven: the suspects that are excluded if the current attempt passes the step.
+        scouts: the workers that show whether a new process gets through the preamble.
+        has_tried_processes: ranks have got new processes, or cannot get any.
+        renew_s, move_s: the values of `waited_s` from which these trials may be repeated.
+    """
+
+    text: str
+    step: int
+    num_failures: int = 0
+    waited_s: float = 0.0
+    skipped_at: tuple[int, ...] = ()
+    nodes: frozenset[str] = frozenset()
+    proven: frozenset[str] = frozenset()
+    scouts: tuple[Worker, ...] = ()
+    has_tried_processes: bool = False
+    renew_s: float = 0.0
+    move_s: float = 0.0
+
+
 class Durable(Struct, frozen=True, kw_only=True):
     """The facts about a job that no node could report again. They are published with each plan.
 
-    They contain no times, because each node has its own clock.
+    They contain no points in time, because each node has its own clock.
 
     Attributes:
         nodes: number of slots of each node.
@@ -210,6 +239,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             step.
         exchange: the ranks that have changed their places, until the job has passed the step of
             their fault.
+        outage: the one in progress.
         num_faults: how many root causes were on each node, in the whole job.
         last_counted: the node whose fault has ended the last generation with a new step, and then
             the nodes that have trained with it. It is empty if this fault does not count.
@@ -273,6 +303,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     broken: Mapping[str, Finding] = {}
     renewal: Finding | None = None
     exchange: Exchange | None = None
+    outage: Outage | None = None
     num_faults: Mapping[str, int] = {}
     last_counted: tuple[str, ...] = ()
     faulty_ranks: frozenset[int] = frozenset()
@@ -338,6 +369,8 @@ class GenerationState(Struct, frozen=True):
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
         killed_by_s: when the ranks that were killed last must be gone.
         num_spare_deaths: the number of spares that have ended by themselves.
+        num_failed_starts, staff_s: how often an outage has ended workers without a rank, and when
+            they are started again.
         has_devices: its ranks train on devices of their own, such as GPUs.
         pause_reason: why its ranks were told to pause; "" if they were not.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
@@ -357,6 +390,8 @@ class GenerationState(Struct, frozen=True):
     ranks_possibly_training: Ranks = 0
     killed_by_s: float = -inf
     num_spare_deaths: int = 0
+    num_failed_starts: int = 0
+    staff_s: float = inf
     has_devices: bool = False
     pause_reason: str = ""
     waiting: Ranks = 0
@@ -376,6 +411,8 @@ class RecoveryState(Struct, frozen=True):
         scan_worker: the worker that is looking for such a checkpoint now.
         scan_done: a worker has looked for it.
         scan_problems: the errors of the storage, from each look that has failed.
+        scan_outage: the node and the error of the last look, if an outage has made it fail.
+        failed_s, pause_s: when the last attempt has failed in an outage, and the pause after it.
         needs_test: all nodes must be tested before the next plan.
         tests_until_s: after this time, a failed test of all nodes is not repeated. None: there has
             been no such test.
@@ -390,6 +427,9 @@ class RecoveryState(Struct, frozen=True):
     scan_worker: Worker | None = None
     scan_done: bool = False
     scan_problems: tuple[str, ...] = ()
+    scan_outage: tuple[str, str] | None = None
+    failed_s: float | None = None
+    pause_s: float = 0.0
     needs_test: bool = False
     tests_until_s: float | None = None
     remedy: Remedy | None = None

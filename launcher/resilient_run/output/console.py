@@ -34,6 +34,7 @@ from resilient.stderr import one_line, printable
 from resilient_run.decisions.faults.policy import CONFIG_ERROR, explain, root_cause
 from resilient_run.decisions.job.coordinator import UNVERIFIED
 from resilient_run.decisions.job.machines import NODE_EXCLUDED, RENEWED
+from resilient_run.decisions.outages.trials import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
@@ -48,7 +49,7 @@ from resilient_run.report.text import (
 )
 
 PROGRAM = "resilient-run"
-_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED, RENEWED)  # too many lines
+_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED, RENEWED, SCOUTED)
 _FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _TOLD_SEPARATELY = {*_RAISED_BY_THE_SCRIPT, FaultKind.DIED, FaultKind.COLLECTIVE}
@@ -93,6 +94,7 @@ class Console:
         self._has_told_set_up = self._told_network = False
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
+        self._awaited_outage = ""  # the kind of error of the last line about the current outage
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
 
     # ------------------------------------------------------------ lines
@@ -118,6 +120,7 @@ class Console:
             self._tell_recovered(recovery)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
         self._tell_failed_write(before, after, now_s)
+        self._tell_outage(after)
         wait = decision.wait
         if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
             self.say(f"waiting for {wait.text}")
@@ -130,6 +133,20 @@ class Console:
                 self._tell_published(effect.plan, before, after.committed_step)
             elif not (isinstance(effect, ev.Persist) and after.ending and after.ending.problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
+
+    def _tell_outage(self, state: JobState) -> None:
+        """Print what the job waits for. Further attempts get no line unless the error changes."""
+        if (outage := state.outage) is None:
+            self._awaited_outage = ""
+            return
+        kind = outage.text.partition(": ")[0]  # the rest may name another file each time
+        if state.waits_for(WaitKind.OUTAGE) and kind != self._awaited_outage:
+            self._awaited_outage = kind
+            left_s = state.config.outage_timeout_s - outage.waited_s
+            self.say(
+                f"waiting for the end of an outage ({outage.text}). The job keeps its state in "
+                f"memory, and tries again for {left_s:.0f} s (--outage-timeout)"
+            )
 
     def _tell_failed_write(self, before: JobState, after: JobState, now_s: float) -> None:
         """Print why the last step is not written, while a person can still do something."""
@@ -156,7 +173,9 @@ class Console:
         for fault in decision.faults:
             # For a ConfigError, print only the final line, which says what to change.
             is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
-            if fault.error is not None and fault.error.checkpoint is not None:
+            if fault.is_outage and after.outage is not None and self._awaited_outage:
+                self._told.add(fault.kind)
+            elif fault.error is not None and fault.error.checkpoint is not None:
                 self.say(fault.error.checkpoint.problem)
                 self._told.add(fault.kind)
             elif is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
@@ -255,6 +274,8 @@ class Console:
         if plan.generation == 0:
             if point.kind is ResumeKind.DISK:
                 self.say(f"continuing from step {point.step}, from disk")
+            return
+        if self._awaited_outage and _is_same_attempt(plan, before.plan):
             return
         source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(point.kind)
         source = source or _memory_of(plan, before, committed_step)
@@ -391,6 +412,12 @@ def _step_of(event: ev.Event, newest: int) -> int:
     """Return the step for a line about an event. A search for wrong numbers repeats older steps."""
     error = event.error if isinstance(event, ev.WorkerFailed) else None
     return found.step if error and (found := error.finding) else newest
+
+
+def _is_same_attempt(plan: Plan, last: Plan | None) -> bool:
+    """Return whether the same workers continue from the same step again."""
+    is_same = last is not None and last.resume_point.step == plan.resume_point.step
+    return last is not None and is_same and last.runs == plan.runs
 
 
 def _who(plan: Plan | None, worker: Worker) -> str:

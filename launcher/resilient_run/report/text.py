@@ -39,10 +39,15 @@ _FAILED = (
     Outcome.UNRECOVERABLE,
     Outcome.NODE_LOST,
     Outcome.SCRIPT_FAILED,
+    Outcome.OUTAGE,
 )
 
 _LESS_MEMORY = "use smaller batches, or fewer processes in the data loader (num_workers)"
 _NO_GPU = "install a torch that supports the GPU, and run `resilient doctor`. On a CPU, use gloo"
+_AFTER_OUTAGE = (
+    "check the storage or the server, and start the job again. With a longer --outage-timeout, it "
+    "waits longer"
+)
 _REMEDIES = {
     "ModuleNotFoundError": "install the module on every node, for the Python of resilient-run",
     "FileNotFoundError": "check the path. A relative path begins at the directory in which "
@@ -114,7 +119,7 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     lines = []
     if cause.error is None and not cause.hang:
         lines += _evidence("the last messages", cause, cause.note.partition("\n")[2])
-    elif cause.error is not None and with_traceback:
+    elif cause.error is not None and with_traceback and cause.error.checkpoint is None:
         lines += _evidence("the traceback", cause, cause.error.text)
     when = ""
     if summary.training_s is not None:
@@ -132,6 +137,8 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
         FaultKind.ANOMALY,
     ):
         remedy = "start the job on enough nodes, without those that it has excluded"
+    if summary.outcome is Outcome.OUTAGE:
+        remedy = _AFTER_OUTAGE
     return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
 
 
@@ -309,7 +316,10 @@ def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
     word = "restart" if recovery.restart else "recovery"
     where = "" if recovery.restart else f", at step {recovery.step}"  # a restart knows no step
     lines = [f"{word} {number}: {fault_text(first)}{where}: {duration(recovery.total_s)}"]
+    others = [fault for fault in others if not (fault.is_outage and first.is_outage)]
     lines += [f"  before the next step: {fault_text(fault)}" for fault in others]
+    if num_failures := sum(fault.is_outage for fault in recovery.causes):
+        lines.append(f"  an outage has made {counted(num_failures, 'attempt')} fail")
     if not recovery.restart:
         lines.append(_phases_line(recovery.phases.items()))
     notes = [skipped_text(fault) for fault in recovery.causes if fault.skips_code]

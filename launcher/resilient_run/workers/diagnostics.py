@@ -10,6 +10,7 @@ import os
 import time
 from typing import Any
 
+from resilient.outages import outage_in_traceback
 from resilient.protocol.model import ErrorInfo, Fault
 from resilient.stderr import write
 from resilient_run.report.text import fault_text
@@ -72,7 +73,9 @@ def read_error_file(path: str) -> ErrorInfo | None:
         text = str(extra.get("py_callstack", message.get("message", "")))
         name = str(extra.get("type_name") or str(message.get("message", "")).partition(":")[0])
         frame, at_import = str(extra.get("frame", "")), extra.get("at_import") is True
-        return ErrorInfo(name, frame, text[-MAX_TEXT_BYTES:], at_import=at_import)
+        # The file lacks this field if torch's @record has written it.
+        outage = str(extra["outage"]) if "outage" in extra else outage_in_traceback(text)
+        return ErrorInfo(name, frame, text[-MAX_TEXT_BYTES:], at_import=at_import, outage=outage)
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
 

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 
 from resilient import imports
 from resilient.code.loading import CODE
+from resilient.outages import outage_of
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup, wire
@@ -419,6 +420,7 @@ def _write_error_file(error: BaseException, *, at_import: bool) -> None:
         "type_name": f"{type(error).__module__}.{type(error).__qualname__}",
         "frame": imports.user_line(error),
         "at_import": at_import,
+        "outage": outage_of(error),
         "pid": os.getpid(),
     }
     message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}

@@ -554,6 +554,7 @@ class Checks:
         """Check that no process is left after all agents have heard that the job is over."""
         self.cluster.roll_backs.checks.at_end()
         self.machine_checks.at_end()
+        self.cluster.outage.at_end()
         self.anomaly_checks.at_end()
         for worker, process in self.cluster.living():
             self.ensure(

@@ -134,6 +134,7 @@ class OutcomeChecks:
             Outcome.UNREADABLE: lambda: config.persists,
             Outcome.MISCONFIGURED: lambda: config.persists and self.is_lost_in_memory(),
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
+            Outcome.OUTAGE: self.cluster.outage.has_lasted,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
             Outcome.NODE_LOST: lambda: self._has_lacked_nodes,
             Outcome.SCRIPT_FAILED: self._failed_as_script,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 
 from tests.simulation.faults.endless import with_endless_fault
 from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
+from tests.simulation.faults.outages import with_outage
 from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs
 
 Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
@@ -21,5 +22,6 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
+    "outages": (with_outage, "a storage, a server or a service that fails"),
 }
 """Each family with what it adds to a job."""

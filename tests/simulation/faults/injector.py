@@ -231,6 +231,11 @@ class FaultInjector:
 
     _device = _erratic = _flaky = _mount
 
+    def _storage(self, fault: InjectedFault) -> None:
+        self._cluster.outage.begin(fault)
+
+    _server = _stale = _service = _handles = _storage
+
     def _link(self, fault: InjectedFault) -> None:
         self._cut_link(fault, self._training_node(fault))
 

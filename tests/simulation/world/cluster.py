@@ -29,6 +29,7 @@ from tests.simulation.world.generation_model import GenerationModel
 from tests.simulation.world.machines import Machines
 from tests.simulation.world.network import Network
 from tests.simulation.world.numbers import Numbers
+from tests.simulation.world.outages import SimulatedOutage
 from tests.simulation.world.peers import PING_S
 from tests.simulation.world.processes import Process
 from tests.simulation.world.state_lineage import StateLineage
@@ -152,6 +153,7 @@ class Cluster:
         self.drains = Drains(self)
         self.roll_backs = SimulatedRollBacks(self)
         self.machines = Machines(self)
+        self.outage = SimulatedOutage(self, faults)
         self.numbers = Numbers(self)
         self.checks = Checks(self)
         self.store = SimulatedStore(settings.ttl_s, self._on_change)
@@ -340,6 +342,7 @@ class Cluster:
         if not decision.state.excluded <= self.excluded:
             self.excluded = self.excluded | decision.state.excluded
             self.checks.outcome_checks.count_nodes()
+        self.outage.on_decision(decision)
         self.checks.machine_checks.on_decision(decision.state)
         if decision.state.outcome is Outcome.NODE_LOST:
             self.checks.outcome_checks.on_giving_up()

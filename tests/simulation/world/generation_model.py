@@ -150,6 +150,8 @@ class GenerationModel:
             ev.WorkerJoined(process.worker, self.generation, self.cluster.settings.has_devices)
         )
         resume_point, rank = self.plan.resume_point, self.rank_of(process)
+        if self.cluster.outage.ends_set_up(process, rank):
+            return
         if resume_point.kind is ResumeKind.INITIAL:
             self._given[rank] = SimulatedCopy(ROOT, -1)
         elif resume_point.kind is ResumeKind.DISK:
@@ -190,6 +192,7 @@ class GenerationModel:
         ranks = [process for _, process in sorted(self.ranks.items())]
         donors = [self.cluster.processes[worker] for worker, _ in self.plan.donors]
         have_joined = all(process.stage == "joined" for process in ranks)
+        have_joined &= all(process.computing != self.generation for process in ranks)
         if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
             given = self.cluster.checks.assemble(self.plan, ranks + donors)
             if not self.cluster.arenas.open(self, ranks + donors):
@@ -264,7 +267,7 @@ class GenerationModel:
         if self.cluster.machines.races(self.ranks) or self._one_raises():
             self._stepping = False
             return
-        if self._one_crashes():
+        if self._one_crashes() or self.cluster.outage.ends_step(self.ranks):
             self._stepping = False
             return
         if not self._all_can_act() or self.cluster.machines.deadlocks(self.ranks[0]):

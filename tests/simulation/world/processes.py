@@ -25,6 +25,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient_run.decisions.cluster import node_messages as nm
+from tests.simulation.faults.outages import IN_SET_UP
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -171,7 +172,7 @@ class Process:
         self.later(delay_s, self._ready)
 
     def _ready(self) -> None:
-        if self.stage != "starting" or self.doomed:
+        if self.stage != "starting" or self.doomed or self.cluster.outage.ends_preamble(self):
             return
         settings = self.cluster.settings
         needs_rank = settings.reads_rank and self._rank_seen is None
@@ -183,15 +184,16 @@ class Process:
         parallel = None if needs_rank else settings.parallel  # it waits in its preamble
         self.say(ev.WorkerReady(self.worker, self.persisted, parallel))
 
-    def exit(self, status: int) -> None:
+    def exit(self, status: int, error: ErrorInfo | None = None) -> None:
         if self.stage == "gone":
             return
         self.stage = "gone"
         self.cluster.arenas.leave_behind(self, status)
-        self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
+        if error is None:
+            self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
             self.model.lose(self, silent=False)
-        self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted))
+        self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted, error=error))
 
     def exit_later(self, status: int, delay_s: float) -> None:
         self.doomed = True
@@ -248,7 +250,7 @@ class Process:
             self.live = None
 
         def restarted() -> None:
-            if self.stuck or self.doomed:
+            if self.stuck or self.doomed or self.cluster.outage.ends_preamble(self):
                 return
             self.is_restarting = False
             self.progress()
@@ -514,6 +516,9 @@ class Process:
 
     def scan_checkpoints(self, order: ev.ScanCheckpoints) -> None:
         def done() -> None:
+            if (error := self.cluster.outage.error_of(self, place=IN_SET_UP)) is not None:
+                self.say(ev.Persisted(self.worker, None, error.outage, outage=error.outage))
+                return
             if self.cluster.disk.fails_to_list():
                 self.say(ev.Persisted(self.worker, None, "input/output error"))
                 return

@@ -96,14 +96,14 @@ class FaultVerdict(NamedTuple):
 
 def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
-    cause = root_cause(state.recovery.faults)
+    cause = _outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
     if cause is not None:
         cause = _without_excuse(state, explain(state, cause))
         cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
     state = replace(state, root_cause=cause)
     if state.drain is not None:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
-    if (verdict := _judge_checkpoint(state)) is not None:
+    if (verdict := _judge_outage(state) or _judge_checkpoint(state)) is not None:
         return verdict
     error = cause.error if cause is not None and cause.kind in _RAISED else None
     if error is not None and error.type_name == CONFIG_ERROR:
@@ -181,14 +181,34 @@ def _places_of_cause(state: JobState) -> set[Symptom]:
     return {(state.committed_step, ANY_FAULT, node) for node in nodes_of_cause(state)}
 
 
+def _outage_among(faults: Sequence[Fault]) -> Fault | None:
+    """Return the first fault of an outage, if all other faults may have followed from it."""
+    first = None
+    for fault in faults:
+        if fault.is_outage:
+            first = first or fault
+        elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE):
+            # A rank that is killed after the error may have waited for the same storage.
+            if first is None or fault.kind is not FaultKind.HUNG:
+                return None
+    return first
+
+
+def _judge_outage(state: JobState) -> FaultVerdict | None:
+    """Return the verdict after an outage, which counts against nothing; see outages/pauses.py."""
+    is_outage = state.root_cause is not None and state.root_cause.is_outage
+    return FaultVerdict(state, None, "trying again after an outage") if is_outage else None
+
+
 def _judge_checkpoint(state: JobState) -> FaultVerdict | None:
     """Return the verdict if a rank could not read the checkpoint of the generation.
 
     This says nothing about the script or the slots, so nothing is counted against them. The job
-    tries each checkpoint before a damaged one. After an error of the storage, it tries once more.
+    tries each checkpoint before a damaged one. After an error that is no outage, such as a missing
+    permission, it tries once more.
     """
     for fault in state.recovery.faults:
-        if fault.error is None or (bad := fault.error.checkpoint) is None:
+        if fault.error is None or (bad := fault.error.checkpoint) is None or fault.is_outage:
             continue
         state, key = replace(state, root_cause=fault), (bad.step, "storage", "")
         if bad.is_damaged:
@@ -313,6 +333,8 @@ def why_not_done(state: JobState) -> str:
 
     The training may end while the job still tries whether a machine is to blame for skipped code.
     """
+    if state.outage is not None and len(state.outage.skipped_at) > 1:
+        return f"the training has ended, but code was skipped in an outage ({state.outage.text})"
     if state.exchange is not None and state.exchange.has_stayed:
         return ""
     exchanged = state.exchange.finding if state.exchange else None
@@ -383,7 +405,7 @@ def _is_crash(fault: Fault) -> bool:
     SIGKILL comes from outside, and the loss of a device only counts against its slot.
     """
     is_own = fault.status not in (SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE)
-    return fault.kind is FaultKind.DIED and is_own
+    return fault.kind is FaultKind.DIED and is_own and not fault.is_outage
 
 
 def _crash_key(fault: Fault) -> Symptom:
@@ -469,7 +491,7 @@ def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tu
         died = fault.kind in (FaultKind.DIED, FaultKind.DEVICE) or (
             fault.kind is FaultKind.HUNG and fault.status is not None
         )
-        if slot is None or not died:
+        if slot is None or not died or fault.is_outage:
             continue
         deaths[slot] = deaths.get(slot, 0) + 1
         if deaths[slot] >= state.config.max_deaths_per_slot and slot not in state.excluded:

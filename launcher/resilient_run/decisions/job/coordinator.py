@@ -65,6 +65,7 @@ The decisions keep the following promises, and the simulator checks their conseq
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
    deaths in each slot, and the generations without progress. A failure whose code does not run
    again counts as repeated at any later step, so a job that keeps skipping code is never done.
+   An outage counts for none of these, and has a time limit instead (outages/pauses.py).
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
     no plan has another size or another mesh.
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
@@ -130,6 +131,7 @@ from resilient_run.decisions.job.script import avoid_node, stop_script
 from resilient_run.decisions.job.stop_requests import handle_command, handle_request, release_asked
 from resilient_run.decisions.job.transitions import advance, is_held_outside
 from resilient_run.decisions.members.membership import excluded_ranks
+from resilient_run.decisions.outages import pauses
 from resilient_run.decisions.state import (
     Decision,
     JobState,
@@ -403,6 +405,7 @@ def _persisted(draft: DecisionDraft, event: ev.Persisted) -> None:
     recovery = draft.state.recovery
     if recovery.scan_worker == event.worker and event.note:
         draft.set_recovery(scan_worker=None, scan_problems=(*recovery.scan_problems, event.note))
+        draft.set_recovery(scan_outage=(event.worker.node, event.outage) if event.outage else None)
     elif recovery.scan_worker == event.worker:
         draft.set_recovery(scan_worker=None, scan_needed=False, scan_done=True)
 
@@ -723,6 +726,10 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     if known.killed:
         return
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
+    if event.error is not None and event.error.is_outage and not event.in_rehearsal:
+        if known.slot is not None or draft.state.phase is Phase.RUNNING:
+            pauses.note_failed_start(draft, event.worker.node, event.error)
+        return
     if event.in_rehearsal:
         pass  # this says nothing about the machine, and the next worker does not rehearse
     elif known.slot is None and event.status == NEEDS_RANK:

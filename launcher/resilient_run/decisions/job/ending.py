@@ -52,7 +52,8 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
     """End the job with this outcome. If memory has a newer step than the disk, it is written to
     disk first."""
     config = draft.state.config
-    timeout_s = config.last_write_timeout_s if outcome is Outcome.DONE else config.grace_s
+    has_time = outcome in (Outcome.DONE, Outcome.OUTAGE)  # an outage may hit the write, too
+    timeout_s = config.last_write_timeout_s if has_time else config.grace_s
     # A write that is under way continues, even if the outcome changes.
     ending = draft.state.ending or Ending(outcome)
     draft.set(ending=replace(ending, outcome=outcome, reason=reason, by_s=draft.now_s + timeout_s))

@@ -14,6 +14,7 @@ _FOR_PLAN = {
     WaitKind.NODES,
     WaitKind.NEWER_STEP,
     WaitKind.ORPHANS,
+    WaitKind.OUTAGE,
     WaitKind.WORKERS,
     WaitKind.RETURNED,
     WaitKind.SCAN,
@@ -22,7 +23,7 @@ _FOR_PLAN = {
 WAITS: dict[Phase, set[WaitKind | None]] = {
     Phase.FORMING: {None, WaitKind.LAST_CALL, WaitKind.SCALE_UP, *_FOR_PLAN},
     Phase.RESTORING: {WaitKind.RESTORE},
-    Phase.RUNNING: {None, WaitKind.SCALE_UP, WaitKind.NEXT_TEST},
+    Phase.RUNNING: {None, WaitKind.SCALE_UP, WaitKind.NEXT_TEST, WaitKind.NEXT_START},
     Phase.STOPPING: {
         WaitKind.SAME_FAULT,
         WaitKind.LEAVE,

@@ -15,6 +15,8 @@ A symptom may also belong to an old process, as after a leak of file descriptors
 standby node, and stay with its node in an exchange. So ranks that have survived it first get new
 processes on the same hardware. This is called a *renewal*.
 
+An error of a storage or a connection may pass by itself, so it needs more (outages/trials.py).
+
 An excluded node stays in the job without workers. It returns if it passes the test that it had
 failed. If the job lacks nodes, it also takes other excluded nodes back.
 """
@@ -211,7 +213,7 @@ def _move(
     """
     state, ranks, last = draft.state, verdict.ranks, draft.state.exchange
     assert state.plan is not None
-    if _suspect(draft, nodes, finding):
+    if suspect(draft, nodes, finding):
         return _goes_on(draft, nodes)
     found = None if last else exchange.to_free_devices(state, ranks, finding)
     if found is None and (last is None or (last.is_within_nodes and state.plan.num_nodes > 1)):
@@ -238,7 +240,7 @@ def _blame(
     draft.set(exchange=replace(last, has_stayed=True))
     if last.is_within_nodes:
         _exclude_slots(draft, slots, finding.evidence)
-    elif _have_handed_over(draft.state, nodes) or _suspect(draft, nodes, finding, may_shrink=True):
+    elif _have_handed_over(draft.state, nodes) or suspect(draft, nodes, finding, may_shrink=True):
         return _goes_on(draft, nodes)
     else:
         proven = dict.fromkeys(sorted(nodes), replace(finding, is_proven=True))
@@ -280,7 +282,7 @@ def drop_symptom(draft: DecisionDraft, finding: Finding, reason: str) -> None:
     draft.set(renewal=None, exchange=None, num_faults=state.num_faults)
 
 
-def _suspect(
+def suspect(
     draft: DecisionDraft, nodes: frozenset[str], finding: Finding, *, may_shrink: bool = False
 ) -> bool:
     """Let standby nodes take over from these nodes, if they can. Return whether they do."""
@@ -395,7 +397,7 @@ def _count_fault(draft: DecisionDraft) -> None:
     if error is not None:  # it often belongs to the work, so it gets the time to follow its rank
         symptom = cause.step, error.type_name, error.frame
         finding = replace(finding, step=next_due_step(state, cause), symptom=symptom)
-    _suspect(draft, nodes, finding)
+    suspect(draft, nodes, finding)
 
 
 def _suspects_with(state: JobState, error: ErrorInfo) -> dict[str, Finding]:
@@ -429,15 +431,16 @@ def _excess(num_faults: int, mean: float) -> float:
 def suspect_slow(draft: DecisionDraft, fault: Fault) -> None:
     """Let a standby node take over from the node of a slow rank, if that is possible."""
     finding = Finding(fault.note, draft.state.committed_step, rank=fault.rank, is_slow=True)
-    _suspect(draft, frozenset({fault.worker.node}), finding)
+    suspect(draft, frozenset({fault.worker.node}), finding)
 
 
 def deciding_step(state: JobState) -> int:
     """Return the number of steps with which the job has passed the faults of all suspects, of its
-    renewal and of its exchange; 0 if there are none."""
+    renewal, of its exchange and of its outage; 0 if there are none."""
     exchanged = state.exchange.finding if state.exchange else None
     findings = [*state.suspects.values(), state.renewal, exchanged]
-    return max((its.step + 1 for its in findings if its), default=0)
+    steps = [finding.step for finding in findings if finding]
+    return max([*steps, state.outage.step if state.outage else -1]) + 1
 
 
 def exclude_suspects(draft: DecisionDraft) -> None:

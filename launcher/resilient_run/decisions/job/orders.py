@@ -62,7 +62,9 @@ def _compares_ranks(state: JobState) -> bool:
     An error of all ranks comes first on the fastest machine. If the others were interrupted before
     they reach it, it would seem to stay with this machine in an exchange.
     """
-    if state.exchange is None or state.exchange.has_stayed or state.phase is Phase.STOPPING:
+    is_exchanged = state.exchange is not None and not state.exchange.has_stayed
+    is_outage = state.outage is not None and any(fault.is_outage for fault in state.recovery.faults)
+    if not (is_exchanged or is_outage) or state.phase is Phase.STOPPING:
         return False
     return state.drain is None and any(its.kind in _OWN_FAULTS for its in state.recovery.faults)
 

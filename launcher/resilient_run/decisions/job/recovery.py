@@ -3,7 +3,8 @@
 `next_actions` finds out what the job needs now, and changes nothing. It checks these
 conditions in their order, and the first one that does not hold is the wait of the job:
 
-1. There are enough nodes and ranks. If a node test is due, it comes before that (inspection.py).
+1. There are enough nodes and ranks. A node test that is due comes before that (inspection.py), and
+   so does the pause in an outage (outages/pauses.py).
 2. No newer step can appear any more: on disk, or on a node that was cut off.
 3. Every slot has a ready worker.
 4. The last generation cannot be training elsewhere.
@@ -75,6 +76,7 @@ from resilient_run.decisions.members.placement import (
     without_waiting,
 )
 from resilient_run.decisions.members.standby import slots_of
+from resilient_run.decisions.outages import pauses
 from resilient_run.decisions.state import (
     Drain,
     Ending,
@@ -138,9 +140,16 @@ class GiveUp(NamedTuple):
     roll_back: RollBack
 
 
+class ScanLater(NamedTuple):
+    """Look at the disk again after a pause, because this node has met this error of an outage."""
+
+    node: str
+    text: str
+
+
 Action = (
     StartWorkers | KillLate | KeepNodes | Readmit | RetestNodes | ev.ScanCheckpoints | Wait | Plan
-) | (HandOver | GiveUp | Drain | Ending)
+) | (HandOver | GiveUp | ScanLater | Drain | Ending)
 
 
 def notice_shards(draft: DecisionDraft) -> None:
@@ -192,6 +201,10 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
         case GiveUp(roll_back):
             spikes.give_up(draft, roll_back)
             advance(draft)
+        case ScanLater(node, text):
+            draft.set_recovery(scan_problems=(), scan_outage=None)
+            pauses.note_failed_node(draft, node, text)
+            advance(draft)
         case RetestNodes():
             draft.set_recovery(needs_test=True)
             advance(draft)
@@ -238,11 +251,30 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
     if is_leaving and not state.plan.nodes & (state.nodes.keys() - state.leaving_nodes):
         yield _stop(state, now_s)
         return
+    if (action := pauses.before_attempt(state, now_s)) is not None:
+        yield action
+    else:
+        yield from _get_members(state, now_s)
+
+
+def _can_shrink_in_outage(state: JobState) -> bool:
+    """Return whether the job goes on without the workers that an outage keeps from starting."""
+    if not pauses.has_waited_for_workers(state):
+        return False
+    chosen = choose_members(state, give_up_waiting=True)
+    if chosen.late_sources or too_few(state, chosen):
+        return False
+    point = find_state(state, chosen).resume_point
+    return point is not None and point.step >= (machines.next_step(state) or 0)
+
+
+def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
+    """Yield the actions of a job that may try to continue."""
     by_s = state.deadline_s if state.waits_for(*FOR_WORKERS) else None
     if by_s is None:
         by_s = now_s + worker_timeout_s(state)
     late = now_s >= by_s
-    chosen = choose_members(state, give_up_waiting=late)
+    chosen = choose_members(state, give_up_waiting=late or _can_shrink_in_outage(state))
     if late:
         # A spare that is still starting after this time is stuck. If it stayed, every later
         # recovery would wait for it again.
@@ -497,12 +529,14 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
 
 def _without_resume_point(
     state: JobState, found: Found, is_blind: bool
-) -> KeepNodes | Readmit | GiveUp | Ending | None:
+) -> KeepNodes | Readmit | GiveUp | ScanLater | Ending | None:
     """Return what a job does that has nothing to continue from. None: it begins again.
 
     Args:
         is_blind: no worker could tell which checkpoints the disk has.
     """
+    if is_blind and state.recovery.scan_outage is not None:
+        return ScanLater(*state.recovery.scan_outage)
     if is_blind:
         problem = (*state.recovery.scan_problems[-1:], "no worker has answered in time")[0]
         text = unreadable_text(f"the checkpoint directory cannot be listed: {problem}")
@@ -730,6 +764,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),
         recovery=RecoveryState(),
+        outage=pauses.with_time(state, draft.now_s),
     )
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     draft.enter(Phase.RESTORING)

@@ -55,16 +55,19 @@ from resilient_run.decisions.job.orders import (
 from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.scale_up import scale_up_due_s
 from resilient_run.decisions.members.standby import slots_of, usable_nodes
+from resilient_run.decisions.outages import pauses, trials
 from resilient_run.decisions.state import GenerationState, JobState, Roster
 
 
 def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
+    pauses.end_if_passed(draft)
     machines.exclude_suspects(draft)
     while True:
         before = draft.state
         _ADVANCE[draft.state.phase](draft)
         if draft.state.phase is before.phase or draft.state.finished:
+            pauses.restart_workers(draft)
             return
 
 
@@ -275,6 +278,11 @@ def _decide(draft: DecisionDraft) -> None:
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
+    cause = draft.state.root_cause
+    if verdict.outcome is None and cause is not None and cause.is_outage:
+        pauses.note_failed_generation(draft, cause)
+        return
+    trials.interrupt(draft)
     verdict = anomalies.review(draft, machines.review(draft, verdict))
     verdict = spikes.review(draft, verdict)
     if verdict.outcome is None:

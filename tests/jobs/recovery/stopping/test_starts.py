@@ -197,7 +197,8 @@ def test_an_error_of_the_storage_is_not_damage(start):
     index.unlink()
     index.symlink_to("/proc/self/mem")
     before = start.files()
-    run = start({}, code=74)
+    run = start({}, "--outage-timeout=2", code=74)
+    assert lines_with("waiting for the end of an outage", run), run.text()
     assert lines_with("Input/output error", run) and start.files() == before, run.text()
     assert {plan.resume_point.step for plan in run.plans()} == {6}
 
