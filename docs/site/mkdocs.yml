@@ -41,6 +41,7 @@ nav:
       - Write an adapter: frameworks/adapters.md
   - Operate:
       - Several nodes: operate/multi-node.md
+      - Outages: operate/outages.md
       - Broken machines: operate/broken-machines.md
       - Wrong numbers: operate/wrong-numbers.md
       - Slurm: operate/slurm.md

@@ -867,25 +867,25 @@ def counts_an_outage_as_a_bug(right: Callable[..., Any], state: JobState) -> Non
     """The error of an outage is counted like any other one."""
 
 
-@mistake((pauses, "_pause_s"), seed=0, family="outages")
+@mistake((pauses, "_pause_s"), seed=2, family="outages")
 def pauses_do_not_grow(right: Callable[..., float], *_: Any) -> float:
     """The job tries again each second."""
     return 1.0
 
 
-@mistake((pauses, "_is_time_over"), seed=0, family="outages")
+@mistake((pauses, "_is_time_over"), seed=2, family="outages")
 def waits_only_a_minute(right: Callable[..., bool], state: JobState) -> bool:
     """The job ignores the time that the user allows for an outage."""
     return state.outage is not None and state.outage.waited_s > 60
 
 
-@mistake((trials, "_has_stayed"), seed=0, family="outages")
+@mistake((trials, "_has_stayed"), seed=2, family="outages")
 def blames_a_node_for_a_server(right: Callable[..., bool], state: JobState) -> bool:
     """An error that has followed its rank in an exchange counts against the node."""
     return state.exchange is not None
 
 
-@mistake((trials, "_replace_proven"), seed=4, family="outages")
+@mistake((trials, "_replace_proven"), seed=44, family="outages")
 def replaces_a_stale_node_late(right: Callable[..., bool], draft: Any, nodes: Any) -> bool:
     """A node with a stale mount keeps its ranks for minutes, although a standby node waits."""
     return draft.state.outage.waited_s > 200 and right(draft, nodes)

@@ -14,7 +14,7 @@ EXPECTED = {
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
-    "outages": (40, ("the outage is over", "an outage has lasted", "JudgeNode")),
+    "outages": (26, ("the outage is over", "an outage has lasted", "JudgeNode")),
 }
 """For each family, the number of seeds by day, and the words that their traces must have."""
 

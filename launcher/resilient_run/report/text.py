@@ -186,6 +186,8 @@ def _remedy(cause: Fault) -> str:
             "test the devices with `dcgmi diag -r 3`, and check that they are of one "
             "type, and that the script changes the parameters in the same way on all ranks"
         )
+    if cause.is_outage and cause.kind is FaultKind.RAISED:
+        return _AFTER_OUTAGE
     if cause.error is not None:
         message = error_message(cause.error)
         known = (remedy for begin, remedy in _REMEDIES.items() if message.startswith(begin))

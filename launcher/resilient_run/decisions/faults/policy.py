@@ -187,10 +187,10 @@ def _outage_among(faults: Sequence[Fault]) -> Fault | None:
     for fault in faults:
         if fault.is_outage:
             first = first or fault
+        elif first is not None and fault.kind is FaultKind.HUNG:
+            continue  # a rank that is killed after the error may have waited for the same storage
         elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE):
-            # A rank that is killed after the error may have waited for the same storage.
-            if first is None or fault.kind is not FaultKind.HUNG:
-                return None
+            return None
     return first
 
 

@@ -39,7 +39,7 @@ _STARTING_WORKERS = (
 
 
 def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
-    """Begin a pause, because an outage has ended the generation. A trial needs no pause."""
+    """Begin a pause, because an outage has ended the generation. Before a trial, it is short."""
     assert cause.error is not None
     last = draft.state.outage
     if last is not None and last.skipped_at and not cause.skips_code:
@@ -55,7 +55,7 @@ def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
     if _is_time_over(draft.state):
         trials.conclude(draft)
     elif trials.after_generation(draft, cause):
-        draft.set_recovery(pause_s=0.0)
+        draft.set_recovery(pause_s=FIRST_PAUSE_S)
 
 
 def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None:
@@ -74,7 +74,7 @@ def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
     """Begin a pause, because this node could not do its part for the next plan."""
     _count_failure(draft, text)
     if not _is_time_over(draft.state) and trials.after_node(draft, node):
-        draft.set_recovery(pause_s=0.0)
+        draft.set_recovery(pause_s=FIRST_PAUSE_S)
 
 
 def _count_failure(draft: DecisionDraft, text: str) -> Outage:

@@ -1,0 +1,95 @@
+"""The error of an outage is recognized however it is wrapped, and a bug is not taken for one."""
+
+from __future__ import annotations
+
+import errno
+import pickle
+import socket
+import ssl
+import traceback
+import urllib.error
+import urllib.request
+from multiprocessing.connection import Client
+
+import pytest
+
+from resilient.errors import CheckpointUnreadable, ConfigError
+from resilient.outages import outage_in_traceback, outage_of
+
+
+def stale() -> OSError:
+    return OSError(errno.ESTALE, "Stale file handle", "/mnt/a")
+
+
+def status(code: int) -> Exception:
+    return urllib.error.HTTPError("http://host", code, "no", None, None)
+
+
+def raised(error: Exception, *, during: Exception | None = None) -> Exception:
+    try:
+        raise error
+    except Exception:
+        error.__context__ = during and raised(during)
+    return error
+
+
+def caused(error: Exception, cause: Exception) -> Exception:
+    error.__cause__ = raised(cause)
+    return raised(error)
+
+
+def found_on_each_way(error: Exception) -> set[bool]:
+    """Return the answers for the error itself, for its text, and for both kinds of data workers."""
+    from torch._utils import ExceptionWrapper
+
+    from resilient.data.processes import sendable
+
+    with pytest.raises(Exception, match="Caught") as of_torch:
+        ExceptionWrapper((type(error), error, error.__traceback__)).reraise()
+    errors = error, of_torch.value, pickle.loads(pickle.dumps(sendable(error)))
+    printed = outage_in_traceback("".join(traceback.format_exception(error)))
+    return {bool(line) for line in (*map(outage_of, errors), printed)}
+
+
+@pytest.mark.parametrize(
+    ("error", "is_outage"),
+    [
+        (raised(stale()), True),
+        (raised(status(503)), True),
+        (raised(RuntimeError("cannot load"), during=stale()), True),
+        (raised(CheckpointUnreadable("cannot read"), during=stale()), True),
+        (caused(FileNotFoundError("http://host"), ConnectionResetError()), True),
+        (raised(FileNotFoundError(errno.ENOENT, "No such file")), False),
+        (raised(OSError("image file is truncated")), False),
+        (raised(ValueError("OSError: [Errno 116]")), False),
+        (raised(BrokenPipeError(errno.EPIPE, "Broken pipe")), False),
+        (raised(status(404)), False),
+        (raised(NameError("fallback"), during=stale()), False),
+        (caused(ConfigError("change this"), stale()), False),
+        (caused(ConnectionError(), ssl.SSLCertVerificationError()), False),
+    ],
+    ids=repr,
+)
+def test_an_error_is_judged_by_its_chain(error: Exception, is_outage: bool) -> None:
+    assert found_on_each_way(error) == {is_outage}
+
+
+def test_real_clients_meet_a_closed_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    import requests
+
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        for get in requests.get, urllib.request.urlopen:
+            with pytest.raises(OSError, match="refused") as caught:
+                get(f"http://127.0.0.1:{closed.getsockname()[1]}")
+            assert found_on_each_way(caught.value) == {True}
+        with pytest.raises(ConnectionError) as of_dead_child:
+            Client(closed.getsockname())
+    assert not outage_of(of_dead_child.value)
+
+
+def test_a_cycle_of_causes_ends() -> None:
+    error = stale()
+    error.__cause__ = error
+    assert outage_of(error) == "OSError: [Errno 116] Stale file handle: '/mnt/a'"

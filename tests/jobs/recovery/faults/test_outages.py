@@ -1,0 +1,109 @@
+"""A job outlasts the errors of a storage, wherever they come, and keeps the bits of plain torch."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.forms import slow
+
+SCRIPT = """
+import errno, os, pathlib, torch, resilient
+from torch.nn.parallel import DistributedDataParallel
+HERE = pathlib.Path(__file__).parent
+
+def is_due(place):
+    '''Return whether this is the place of the next fault. Only one process gets each fault.'''
+    number = len(list(HERE.glob("fault-*")))
+    if FAULTS[number : number + 1] != [place]:
+        return False
+    try:
+        (HERE / f"fault-{number}").mkdir()
+    except FileExistsError:
+        return False
+    return True
+
+def read(place):
+    if is_due(place):
+        raise OSError(errno.ESTALE, "Stale file handle")
+
+class Data(torch.utils.data.Dataset):
+    def __len__(self):
+        return 16
+
+    def __getitem__(self, index):
+        read(f"sample {index}")
+        return torch.tensor([index / 16])
+
+def build():
+    torch.manual_seed(0)
+    model = DistributedDataParallel(torch.nn.Linear(1, 1))
+    return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+def step(model, optimizer, x):
+    model(x).square().sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+
+@resilient.train
+def main(job):
+    read("set-up")
+    model, optimizer = build()
+    loader = job.loader(Data(), batch_size=1, num_workers=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            if job.step == 5 and is_due("kill"):
+                os.kill(os.getpid(), 9)
+            step(model, optimizer, x)
+    if job.rank == 0:
+        print("weight", model.module.weight.item(), flush=True)
+
+read("preamble")
+main()
+"""
+WAITING = "waiting for the end of an outage (OSError: [Errno 116] Stale file handle"
+
+
+def line_of_plain_torch() -> str:
+    import torch
+
+    with torch.random.fork_rng([]):
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for batches in torch.arange(16.0).view(8, 2, 1, 1) / 16:
+        for x in batches:
+            (model(x).square().sum() / 2).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return f"weight {model.weight.item()}"
+
+
+@pytest.mark.parametrize(
+    "faults",
+    [
+        ["sample 11", "sample 11"],
+        slow(["sample 11", "set-up", "set-up", "sample 11"]),
+        slow(["kill", "preamble", "preamble", "preamble"]),
+    ],
+    ids=str,
+)
+def test_a_job_outlasts_an_outage(launch, launcher, faults):
+    script = launcher.script(SCRIPT.replace("FAULTS", repr(faults)))
+    run = launch("--spares=0", script=script, num_ranks=2).wait()
+    assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
+    assert len(list(script.parent.glob("fault-*"))) == len(faults), run.text()
+    assert run.stderr.count(WAITING) == 1 and "called twice" not in run.stderr, run.text()
+    assert not run.effects("ExcludeSlot"), run.text()
+
+
+@pytest.mark.slow
+def test_a_job_saves_its_step_when_the_time_is_over(launch, launcher, tmp_path):
+    script = launcher.script(SCRIPT.replace("FAULTS", "[]"))
+    options = ("--spares=0", f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--outage-timeout=2")
+    run = launch(*options, "--inject=bad-mount:rank=1,step=5", script=script, num_ranks=2).wait()
+    assert run.code == 74 and "The next start continues from step 5" in run.stderr, run.text()
+    assert WAITING in run.stderr and "correct the script" not in run.stderr, run.text()
+    print(run.stderr)
+    run = launch(*options, script=script, num_ranks=2).wait()
+    assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
