@@ -44,6 +44,7 @@ from resilient.gradients.batches import (
     mix,
     runs_of,
 )
+from resilient.outages import outage_of
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
 from resilient.state.small.rng import Generators, RandomState, set_seed
@@ -764,8 +765,10 @@ class Indexed:
             ):
                 data, _ = self._get(request, lambda first: iter([request]), newest.workers)
             return BatchChecksum(data).value()
-        except Exception:
+        except Exception as error:
             hooks.check_interrupted()
+            if outage_of(error):  # it does not show that the data has changed
+                raise
             return None
         finally:
             hooks.show_step(None)

@@ -40,6 +40,7 @@ from resilient.data.interfaces import Hooks
 from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
+from resilient.outages import outage_of
 from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
 from resilient.state.small.rng import Generators, RandomState
@@ -632,7 +633,8 @@ class LoaderReader:
             raise  # another way would not help
         except Exception as error:
             self._hooks.check_interrupted()  # the loader may use collectives
-            if way is Way.START and self.passes[number].epoch == self._hooks.epoch:
+            is_last_way = way is Way.START and self.passes[number].epoch == self._hooks.epoch
+            if is_last_way or outage_of(error):
                 raise
             raise OtherBatches(f"it raises {error!r}") from error
         finally:

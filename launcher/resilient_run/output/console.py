@@ -20,6 +20,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.anomalies import LACKS_VARIABLE
 from resilient.protocol.model import (
     ErrorInfo,
+    Fault,
     FaultKind,
     Outcome,
     Phase,
@@ -171,16 +172,7 @@ class Console:
                 self.say(f"step {step}: " * after.managed + decision.reason)
                 self._told |= kinds - {FaultKind.HUNG}  # the place of a hang is found later
         for fault in decision.faults:
-            # For a ConfigError, print only the final line, which says what to change.
-            is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
-            if fault.is_outage and after.outage is not None and self._awaited_outage:
-                self._told.add(fault.kind)
-            elif fault.error is not None and fault.error.checkpoint is not None:
-                self.say(fault.error.checkpoint.problem)
-                self._told.add(fault.kind)
-            elif is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
-                self._tell_error(_who(before.plan, fault.worker), fault.error, step)
-                self._told.add(fault.kind)
+            self._tell_raised(before.plan, fault, step)
         if after.managed and after.outcome is None:  # otherwise the report names the fault
             deaths = [fault for fault in decision.faults if fault.kind is FaultKind.DIED]
             for fault in filter(None, [*deaths, decision.cause]):
@@ -188,6 +180,19 @@ class Console:
                 if what not in self._told and len(self._told) < _MAX_TOLD:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")
+
+    def _tell_raised(self, plan: Plan | None, fault: Fault, step: int) -> None:
+        """Print the exception of a fault, unless the job already waits for its outage."""
+        # For a ConfigError, print only the final line, which says what to change.
+        is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
+        if fault.is_outage and self._awaited_outage:
+            self._told.add(fault.kind)
+        elif fault.error is not None and fault.error.checkpoint is not None:
+            self.say(fault.error.checkpoint.problem)
+            self._told.add(fault.kind)
+        elif is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
+            self._tell_error(_who(plan, fault.worker), fault.error, step)
+            self._told.add(fault.kind)
 
     def _tell_data(self, before: JobState, event: ev.Event, decision: Decision) -> None:
         """Print what a rank has found about its loader, unless this is the reason of an abort."""

@@ -96,10 +96,7 @@ class FaultVerdict(NamedTuple):
 
 def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
-    cause = _outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
-    if cause is not None:
-        cause = _without_excuse(state, explain(state, cause))
-        cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
+    cause = _cause_of(state)
     state = replace(state, root_cause=cause)
     if state.drain is not None:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
@@ -179,6 +176,15 @@ def _without_progress(state: JobState) -> FaultVerdict:
 
 def _places_of_cause(state: JobState) -> set[Symptom]:
     return {(state.committed_step, ANY_FAULT, node) for node in nodes_of_cause(state)}
+
+
+def _cause_of(state: JobState) -> Fault | None:
+    """Return the root cause of the generation, with all that the job knows about it."""
+    cause = _outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
+    if cause is not None:
+        cause = _without_excuse(state, explain(state, cause))
+        cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
+    return cause
 
 
 def _outage_among(faults: Sequence[Fault]) -> Fault | None:

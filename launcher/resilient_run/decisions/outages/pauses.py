@@ -86,7 +86,8 @@ def _count_failure(draft: DecisionDraft, text: str) -> Outage:
     pause_s = _pause_s(outage.num_failures, min(left_s, MAX_PAUSE_S))
     draft.set(outage=outage)
     draft.set_recovery(failed_s=draft.now_s, pause_s=pause_s)
-    draft.why(f"attempt {outage.num_failures} has failed in an outage")
+    if not _is_time_over(draft.state):
+        draft.why(f"attempt {outage.num_failures} has failed in an outage")
     return outage
 
 

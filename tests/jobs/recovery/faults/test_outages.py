@@ -24,7 +24,7 @@ def is_due(place):
 
 def read(place):
     if is_due(place):
-        raise OSError(errno.ESTALE, "Stale file handle")
+        raise OSError(errno.ECONNRESET, "The storage has gone")
 
 class Data(torch.utils.data.Dataset):
     def __len__(self):
@@ -61,7 +61,7 @@ def main(job):
 read("preamble")
 main()
 """
-WAITING = "waiting for the end of an outage (OSError: [Errno 116] Stale file handle"
+WAITING = "waiting for the end of an outage"
 
 
 def line_of_plain_torch() -> str:
@@ -82,7 +82,7 @@ def line_of_plain_torch() -> str:
 @pytest.mark.parametrize(
     "faults",
     [
-        ["sample 11", "sample 11"],
+        ["sample 11", "sample 9"],  # a recovery loads the newest batch again
         slow(["sample 11", "set-up", "set-up", "sample 11"]),
         slow(["kill", "preamble", "preamble", "preamble"]),
     ],
@@ -94,6 +94,7 @@ def test_a_job_outlasts_an_outage(launch, launcher, faults):
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
     assert len(list(script.parent.glob("fault-*"))) == len(faults), run.text()
     assert run.stderr.count(WAITING) == 1 and "called twice" not in run.stderr, run.text()
+    assert "gives other values" not in run.stderr, run.text()
     assert not run.effects("ExcludeSlot"), run.text()
 
 
@@ -104,6 +105,5 @@ def test_a_job_saves_its_step_when_the_time_is_over(launch, launcher, tmp_path):
     run = launch(*options, "--inject=bad-mount:rank=1,step=5", script=script, num_ranks=2).wait()
     assert run.code == 74 and "The next start continues from step 5" in run.stderr, run.text()
     assert WAITING in run.stderr and "correct the script" not in run.stderr, run.text()
-    print(run.stderr)
     run = launch(*options, script=script, num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
