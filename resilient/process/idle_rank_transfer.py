@@ -1,6 +1,6 @@
 """Sends the state of an idle worker to a rank.
 
-If the mesh has no place for a worker, this worker gets no rank. But it may have the only copy of a
+A worker gets no rank if its slot is idle or excluded. But it may have the only copy of a
 part of the state. So before the ranks create their process groups, each such worker (the *donor*)
 sends its part to one rank. The donor also sends the parts and the small state that are in the
 memory of its node. For the transfer, the two processes create a process group of their own, in the

@@ -838,8 +838,9 @@ class _Worker:
     def _donate(self, order: wire.Donate) -> None:
         """Send this worker's part of the state to a rank.
 
-        The worker keeps its part in any case. So it reports nothing to the agent, even if the
-        transfer fails.
+        The worker keeps its part, so it reports nothing to the agent, even if the transfer fails.
+        But its device may be broken. If the part is lost, the process ends, or else the leader
+        would count on this part again.
         """
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
@@ -849,9 +850,13 @@ class _Worker:
         check = functools.partial(self._context.check, order.generation)
         try:
             check()
+            if self._context.protected.sources.finds_damage():
+                self._exit("the state has changed since its commit")
             store = self._connect(order, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self._context.protected)
         except (RuntimeError, Interrupted, ResilientError) as error:
+            if harm_of(error, self._context.device) in (Harm.CONTEXT, Harm.HARDWARE):
+                self._exit(f"the state cannot be read from the device ({error})")
             if not client.is_aborted(order.generation):
                 say(f"this idle process could not send its part of the state to a rank: {error}")
         finally:

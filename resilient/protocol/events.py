@@ -512,6 +512,7 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.OUTAGE: TimePassed,
     WaitKind.NEXT_START: TimePassed,
     WaitKind.WORKERS: WorkerReady,
+    WaitKind.READERS: WorkerReady,
     WaitKind.RETURNED: WorkerInterrupted,
     WaitKind.SCAN: Persisted,
     WaitKind.STORE: StoreOpened,

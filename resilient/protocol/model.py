@@ -575,7 +575,7 @@ class Plan(Struct, frozen=True, dict=True):
             the train function has asked for no mesh.
         idle: slots with a living worker that have no place in the mesh.
         parallel: the options from which the mesh was chosen.
-        donors: workers of idle slots that have a part of the state which no rank has. Each comes
+        donors: workers without a rank that have a part of the state which no rank has. Each comes
             with the rank that receives this part.
         in_new_processes: workers that have trained before continue in new processes, because one of
             them had too little memory for the recovery, or the job begins again after an anomaly.
@@ -907,6 +907,7 @@ class WaitKind(Enum):
     NETWORK = "network"  # the job cannot train on the nodes that have passed, and tests again soon
     OUTAGE = "outage"  # something outside the job fails, and the job tries again soon
     WORKERS = "workers"  # workers have not reached the train function yet
+    READERS = "readers"  # workers start on nodes without ranks, whose memory has a newer step
     RETURNED = "returned"  # the workers of a node that is back are still in their old generation
     SCAN = "scan"  # a worker looks for the newest checkpoint on disk
     STORE = "store"  # the TCPStore of the next generation is not open yet

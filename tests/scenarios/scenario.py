@@ -172,6 +172,7 @@ def show_effect(effect: ev.Effect) -> str:
             ranks = " ".join(f"{m.rank}={show_worker(m.worker)}" for m in plan.members)
             where = show_resume_point(plan.resume_point) + "; new processes" * plan.in_new_processes
             where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
+            where += f"; donors {show_workers(tuple(dict(plan.donors)))}" * bool(plan.donors)
             where += show_precautions(plan.resume_point.precautions)
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):

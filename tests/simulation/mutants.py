@@ -61,7 +61,14 @@ from resilient_run.decisions.job import (
     stop_requests,
     transitions,
 )
-from resilient_run.decisions.members import exchange, membership, next_members, standby, waits
+from resilient_run.decisions.members import (
+    donors,
+    exchange,
+    membership,
+    next_members,
+    standby,
+    waits,
+)
 from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.outages import pauses, trials
 from resilient_run.decisions.state import Ending, JobState, WorkerState
@@ -429,7 +436,7 @@ def new_leader_misses_nobody(
 # ---------------------------------------------------------------- who may be in the next generation
 
 
-@mistake((recovery, "choose_members"), seed=5)
+@mistake((next_members, "choose_members"), seed=5)
 def gives_an_excluded_slot_a_rank(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -445,7 +452,7 @@ def fills_excluded_slots(
     return right(replace(state, excluded=frozenset()), name)
 
 
-@mistake((recovery, "choose_members"), seed=2)
+@mistake((next_members, "choose_members"), seed=2)
 def takes_in_more_than_the_most(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -480,7 +487,7 @@ def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
     """The job starts neither spares nor the workers of standby nodes."""
 
 
-@mistake((recovery, "choose_members"), seed=80)
+@mistake((next_members, "choose_members"), seed=80)
 def never_starts_a_replacement(
     right: Callable[..., Membership], state: JobState, **keywords: Any
 ) -> Membership:
@@ -929,6 +936,12 @@ def uses_no_standby_node(right: Callable[..., bool], *_: Any, **__: Any) -> bool
 @mistake((machines, "_renew"), seed=26, has_machines=True)
 def blames_a_machine_for_an_old_process(right: Callable[..., Any], *_: Any) -> None:
     """A rank moves at once, and passes its step only because it has a new process."""
+
+
+@mistake((donors, "_giving_nodes"), seed=44, nodes=(2,), memory_steps=10, has_mesh=True)
+def ignores_the_state_of_excluded_slots(right: Callable[..., Any], state: JobState) -> Any:
+    """The job returns to a checkpoint, although a worker in an excluded slot has its shard."""
+    return right(state) - {slot.node for slot in state.excluded}
 
 
 @mistake((machines, "replaceable_nodes"), seed=199, has_machines=True)

@@ -24,14 +24,14 @@ from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
 from resilient_run.decisions.job import (
     coordinator,
+    ending,
     failover,
-    machines,
     orders,
     recovery,
     stop_requests,
     transitions,
 )
-from resilient_run.decisions.members import placement, waits
+from resilient_run.decisions.members import donors, waits
 from resilient_run.decisions.state import JobState
 from tests.simulation import story as stories
 from tests.simulation.checks.node_checks import NodeChecks
@@ -161,6 +161,18 @@ def a_checkpoint_is_completed_on_nodes_that_are_cut_off(patch: pytest.MonkeyPatc
     patch.setattr(recovery, "FOR_CUT_OFF", ())
 
 
+@story(Outcome.DONE)
+def nodes_that_are_cut_off_write_a_damaged_step_again(patch: pytest.MonkeyPatch) -> None:
+    """The job still takes the step for damaged."""
+    patch.setattr(recovery, "_may_be_rewritten", lambda state, found: False)
+
+
+@story(Outcome.DONE)
+def the_leader_reads_no_reports_while_a_node_leaves(patch: pytest.MonkeyPatch) -> None:
+    """The leader waits for no echo, and kills a rank that has left in time."""
+    patch.setattr(leader, "_unconfirmed_s", lambda state, event, now_s: None)
+
+
 # ---------------------------------------------------------------- memory checkpoints
 
 
@@ -208,14 +220,14 @@ def a_leaving_node_has_the_last_copy(patch: pytest.MonkeyPatch) -> None:
 
 @story(Outcome.DONE)
 def a_bad_node_passes_the_last_copy_on(patch: pytest.MonkeyPatch) -> None:
-    """The next fault of this node ends the job, although the others have the state by then."""
-    patch.setattr(machines, "_have_handed_over", lambda state, nodes: False)
+    """The node needs ranks to give its state, but it cannot train."""
+    patch.setattr(donors, "_giving_nodes", lambda state: set())
 
 
 @story(Outcome.DONE)
 def a_bad_node_has_a_shard_but_no_worker(patch: pytest.MonkeyPatch) -> None:
-    """Nobody reads its memory checkpoint, so the node gets its ranks back."""
-    patch.setattr(recovery, "slots_for_givers", lambda state, chosen: [])
+    """Nobody reads its memory checkpoint, so the shard is lost."""
+    patch.setattr(donors, "slot_for_reader", lambda state, node: None)
 
 
 @story(Outcome.DONE)
@@ -232,7 +244,35 @@ def a_bad_node_is_found_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -
 @story(Outcome.DONE)
 def a_node_with_an_excluded_slot_has_the_last_shards(patch: pytest.MonkeyPatch) -> None:
     """The node is too small for the mesh, so its memory checkpoint does not count."""
-    patch.setattr(placement, "_giving_nodes", lambda state, chosen: state.giving_nodes)
+    ignore_nodes_with_excluded_slots(patch)
+
+
+@story(Outcome.DONE)
+def a_slot_is_excluded_while_its_shard_is_on_its_way(patch: pytest.MonkeyPatch) -> None:
+    ignore_nodes_with_excluded_slots(patch)
+
+
+@story(Outcome.DONE)
+def the_only_node_of_ddp_loses_a_slot(patch: pytest.MonkeyPatch) -> None:
+    """The standby node cannot get the state."""
+    ignore_nodes_with_excluded_slots(patch)
+
+
+@story(Outcome.DRAINED)
+def stop_while_only_an_excluded_node_has_the_state(patch: pytest.MonkeyPatch) -> None:
+    """No worker may start there to write the last step."""
+
+    def slot_for_reader(right: Any, state: JobState, name: str) -> Any:
+        return None if right(state, name) in state.excluded else right(state, name)
+
+    wrap(patch, ending, "slot_for_reader", slot_for_reader)
+
+
+def ignore_nodes_with_excluded_slots(patch: pytest.MonkeyPatch) -> None:
+    def giving_nodes(right: Any, state: JobState) -> Any:
+        return right(state) - {slot.node for slot in state.excluded}
+
+    wrap(patch, donors, "_giving_nodes", giving_nodes)
 
 
 # ---------------------------------------------------------------- orders and reports
@@ -412,24 +452,8 @@ def test_a_story_fails_only_without_its_fix(name: str) -> None:
     pytest.fail(f"the story no longer breaks the promise {told.promise!r} without its fix")
 
 
-KNOWN_LIMITS = (
-    "a_slot_is_excluded_while_its_shard_is_on_its_way",
-    "the_leader_reads_no_reports_while_a_node_leaves",
-    "nodes_that_are_cut_off_write_a_damaged_step_again",
-)
-"""The stories that have no fix yet. CHANGELOG.md names each of them."""
-
-
-@pytest.mark.parametrize("name", KNOWN_LIMITS)
-def test_the_checks_notice_a_known_limit(name: str) -> None:
-    told = stories.load(stories.FOLDER / f"{name}.json")
-    seeds = (told.seed, *range(MAX_TIMINGS))
-    is_open = any(broken(told.run(seed)) == told.promise for seed in seeds)
-    assert is_open, "if this is fixed, make it a story with a fix, and correct CHANGELOG.md"
-
-
 def test_each_file_is_a_story() -> None:
-    assert {path.stem for path in stories.FOLDER.iterdir()} == {*STORIES, *KNOWN_LIMITS}
+    assert {path.stem for path in stories.FOLDER.iterdir()} == set(STORIES)
 
 
 def test_a_seed_that_fails_becomes_a_story(

@@ -281,6 +281,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
             If the job has skipped the code that has failed, the step is one that it never reaches.
+        failed_hand_overs: how often the donors of each node have failed since the last restore.
         deaths: number of deaths of each slot since the last committed step.
         num_without_progress: number of attempts in a row without progress; see faults/progress.py.
         repeated_step: the highest step below `committed_step` at which an attempt has ended.
@@ -332,6 +333,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     num_skips: int = 0
     roll_back: RollBack | None = None
     errors_seen: frozenset[Symptom] = frozenset()
+    failed_hand_overs: Mapping[str, int] = {}
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
     repeated_step: int = 0
@@ -361,6 +363,7 @@ class GenerationState(Struct, frozen=True):
     Attributes:
         began_s: when its plan was published, or an unmodified script was started.
         reached_step: the value of `committed_step` at that time.
+        is_restored: all its ranks have got their state.
         stepped: it has committed a step.
         step: the newest step that it is known to have committed; 0 if there is none.
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
@@ -382,6 +385,7 @@ class GenerationState(Struct, frozen=True):
 
     began_s: float = 0.0
     reached_step: int = 0
+    is_restored: bool = False
     stepped: bool = False
     step: int = 0
     is_step_known: bool = False
@@ -611,11 +615,6 @@ class JobState(Durable, frozen=True):
     def barred_nodes(self) -> frozenset[str]:
         """The nodes that get no rank, but keep their workers: leaving nodes and suspects."""
         return self.leaving_nodes.union(self.suspects) if self.suspects else self.leaving_nodes
-
-    @property
-    def giving_nodes(self) -> frozenset[str]:
-        """The barred nodes that are not released, because the job may need their state."""
-        return self.barred_nodes - self.released_nodes
 
     @property
     def may_grow(self) -> bool:

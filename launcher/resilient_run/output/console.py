@@ -439,7 +439,10 @@ def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
     # The state of a living rank is at most one step behind that of a lost rank.
     if resume_point.step in in_memory and resume_point.step < committed_step - 1:
         return "a memory checkpoint"
+    if plan.donors and not resume_point.sharding_id:
+        return f"the memory of node {plan.donors[0][0].node}"
     source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}
+    source_ranks.update(worker for worker, _ in plan.donors)
     if last is None or source_ranks.isdisjoint(member.worker for member in last.members):
         return "a memory checkpoint"  # none of these processes has trained
     if resume_point.sharding_id:

@@ -117,6 +117,12 @@ class Sources:
             in_memory = checkpoints.steps()
         return tuple(found), in_memory
 
+    def finds_damage(self) -> bool:
+        """Return whether the own part has lost the bits of its commit since the last look."""
+        before = self._own.labels()
+        self._own.look()
+        return self._own.labels() != before
+
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
         holdings = Holdings(self.give_up, self._give_up_own, self._context.arena)

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
+    INSIDE,
     ErrorInfo,
     Finding,
     Phase,
@@ -23,6 +25,8 @@ from resilient.protocol.model import (
     ResumeKind,
     Slot,
     StateCopy,
+    Status,
+    WaitKind,
     Worker,
 )
 from resilient.protocol.ranks import bit
@@ -30,6 +34,8 @@ from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.job.orders import TOO_LATE
+from resilient_run.decisions.state import Decision, JobState
 from tests.simulation.checks.anomaly_checks import AnomalyChecks
 from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks
@@ -44,7 +50,8 @@ if TYPE_CHECKING:
     from tests.simulation.world.processes import Process, SimulatedCopy
 
 SETTLED_S = 20.0
-"""How long a node must have been in the job before no plan may ignore its copies."""
+"""How long a node must have been in the job before no plan may ignore its copies, even if the
+leader says that it has not heard of them."""
 
 THAWING_S = 1.0
 
@@ -85,6 +92,13 @@ class Checks:
         self.expelled: set[tuple[str, int]] = set()  # the name and the incarnation of each node
         self._workers: set[Worker] = set()
         self._arrived_s: dict[str, float] = {}
+        self._states: dict[int, JobState] = {}  # the newest one of each term
+        # By term and generation: the copies of which the leader had heard when it made the plan.
+        self._heard: dict[tuple[int, int], dict[Worker, list[SimulatedCopy]]] = {}
+        self._killed_unheard: set[Worker] = set()  # ranks that had not reported by their limit
+        # Since the last step: the plans with a donor on each node, and the nodes with late readers.
+        self._hand_overs: Counter[str] = Counter()
+        self._late_readers: set[str] = set()
         self.is_ending = False
         self.disk_at_end: int | None = None
 
@@ -130,6 +144,7 @@ class Checks:
         self.cluster.arenas.check_plan(plan, before)
         base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
+        self._hand_overs.update({worker.node for worker, _ in plan.donors})
         self.plans[generation] = plan
         self.bases[generation] = base
 
@@ -155,14 +170,7 @@ class Checks:
             "number of nodes",
             f"{name}: {len(nodes)} nodes",
         )
-        alone = (
-            {slots[rank] for rank in plan.resume_point.source_ranks}
-            if len(plan.resume_point.source_ranks) == 1
-            else set()
-        )
-        # An excluded slot may keep its rank if it has the only copy, until the others have received
-        # the state.
-        barred = sorted((set(slots) & self._excluded) - alone)
+        barred = sorted(set(slots) & self._excluded)
         self.ensure(not barred, "excluded slots", f"{name}: {barred}")
         for worker, slot in zip(workers, slots, strict=True):
             process = self.cluster.processes.get(worker)
@@ -222,7 +230,7 @@ class Checks:
             return content
         given = set()
         for rank in resume_point.source_ranks:
-            process = self.cluster.processes[plan.members[rank].worker]
+            process = self.givers(plan, rank)[0]
             readable = self.continued(process.copies() + process.agent.held, base)
             valid = [c for c in readable if steps[c] == resume_point.step]
             self.ensure(
@@ -237,6 +245,11 @@ class Checks:
             f"{name}: ranks have different states of step {resume_point.step}",
         )
         return given.pop()
+
+    def givers(self, plan: Plan, rank: int) -> list[Process]:
+        """Return the processes whose state a source rank has: its donors, or else its own."""
+        donors = [worker for worker, taker in plan.donors if taker == rank]
+        return [self.cluster.processes[worker] for worker in donors or [plan.members[rank].worker]]
 
     def _readers(self, plan: Plan) -> list[Process]:
         """Return the ranks and the donors of the plan."""
@@ -268,7 +281,8 @@ class Checks:
         """Check that a plan keeps the sections which its ranks have ended, and brings none back
         that an earlier plan has given up."""
         point, readers = plan.resume_point, self._readers(plan)
-        sources = readers if plan.mesh else [readers[rank] for rank in point.source_ranks]
+        of_ranks = [giver for rank in point.source_ranks for giver in self.givers(plan, rank)]
+        sources = readers if plan.mesh else of_ranks
         given, name = self.assemble(plan, sources), f"plan {plan.generation}"
         self.ensure(not self._has_dropped_section(given), "sections", f"{name} brings one back")
         live = [its for p in readers if p.stage != "gone" for its in p.copies()]
@@ -298,30 +312,15 @@ class Checks:
         return self.newest([c for p in processes for c in p.copies() + p.agent.held], base)
 
     def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
-        """Check that the plan does not ignore a node with a newer copy, if the node has been there
-        for a while. `known` has the copies on the nodes of the plan."""
-        now_s = self.cluster.timeline.now_s
+        """Check that the plan does not ignore a worker that has or can read a newer copy. `known`
+        has the copies on the nodes of the plan."""
         members = {member.worker for member in plan.members}
+        heard = self._heard.get((self.cluster.store.term, plan.generation), {})
         for worker, process in self.cluster.living():
-            since_s = self._arrived_s.get(worker.node)
-            if worker in members or since_s is None or now_s < since_s + SETTLED_S:
+            if worker in members or not self._can_give(process):
                 continue
-            if process.stage not in ("ready", "finished") or process.doomed or process.stuck:
-                continue
-            if not process.agent.runs or process.agent.host.is_frozen:
-                continue
-            # The node is away, even if the store still has its lease.
-            if process.agent.state.lease.is_lost:
-                continue
-            if now_s < process.progress_s + SETTLED_S:
-                continue
-            if not self.cluster.network.is_quiet(worker.node):
-                continue
-            if worker.node in self.machine_checks.cut_nodes:  # it cannot send its state
-                continue
-            known = known + self.trusted(process)
-            if process.slot not in self.cluster.excluded and self.has_slots(process.agent):
-                known += process.agent.reported_memory
+            is_settled = self._is_settled(process)
+            known = known + (self._offer(process) if is_settled else heard.get(worker, []))
             step = self.newest(known, base)
             self.ensure(
                 step <= plan.resume_point.step,
@@ -330,11 +329,56 @@ class Checks:
                 f"completes step {step}",
             )
 
-    def has_slots(self, agent: SimulatedAgent) -> bool:
-        """Return whether a worker could read the memory of this node."""
-        return any(
-            (agent.name, i) not in self.cluster.excluded for i in range(agent.host.num_slots)
-        )
+    def _offer(self, process: Process) -> list[SimulatedCopy]:
+        return self.trusted(process) + process.agent.reported_memory
+
+    def _can_give(self, process: Process) -> bool:
+        """Return whether this process could send its state, as far as a job can find out."""
+        agent = process.agent
+        if process.stage not in ("ready", "finished") or process.doomed or process.stuck:
+            return False
+        # A node that has lost its lease is away, even if the store still has this lease.
+        if not agent.runs or agent.host.is_frozen or agent.state.lease.is_lost:
+            return False
+        return agent.name not in self.machine_checks.cut_nodes and not self._has_failed(agent.name)
+
+    def _has_failed(self, name: str) -> bool:
+        """Return whether the job has tried in vain to get the state of this node."""
+        return self._hand_overs[name] >= 2 or name in self._late_readers
+
+    def _is_settled(self, process: Process) -> bool:
+        """Return whether the leader has had plenty of time to hear of this process."""
+        name = process.worker.node
+        since_s = max(self._arrived_s.get(name, inf), process.progress_s)
+        is_old = self.cluster.timeline.now_s >= since_s + SETTLED_S
+        return is_old and self.cluster.network.is_quiet(name)
+
+    def _note_heard(self, term: int, before: JobState, plan: Plan) -> None:
+        """Note the copies of the waiting workers whose reports have reached this leader."""
+        heard = self._heard[term, plan.generation] = {}
+        steps = self.cluster.lineage.steps
+        for worker, known in before.workers.items():
+            is_waiting = known.status in (Status.READY, Status.FINISHED) and not known.killed
+            if is_waiting and worker.node not in before.released_nodes:
+                labels = *known.state_copies, *before.in_memory.get(worker.node, ())
+                told = {replace(label, source="live") for label in labels}
+                offer = self._offer(self.cluster.processes[worker])
+                heard[worker] = [copy for copy in offer if copy.report(steps, "live") in told]
+
+    def _note_decision(self, term: int, decision: Decision) -> None:
+        before, self._states[term] = self._states.get(term), decision.state
+        if decision.state.outcome is not None and (before is None or before.outcome is None):
+            self.outcome_checks.on_outcome(term)
+        for effect in decision.effects if before else ():
+            assert before is not None
+            if isinstance(effect, ev.PublishPlan):
+                self._note_heard(term, before, effect.plan)
+            elif isinstance(effect, ev.KillWorker):
+                known = before.worker(effect.worker)
+                if known is not None and known.status in INSIDE:
+                    self._killed_unheard.add(effect.worker)
+                elif before.waits_for(WaitKind.READERS) and effect.reason == TOO_LATE:
+                    self._late_readers.add(effect.worker.node)
 
     def trusted(self, process: Process) -> list[SimulatedCopy]:
         """Return the copies of a process, without those that an anomaly has put in doubt."""
@@ -434,7 +478,9 @@ class Checks:
             return
         if self.is_ending or process.stage not in ("ready", "finished") or process.doomed:
             return
-        if not self.plans or process.stuck or (process.slot in self.cluster.excluded):
+        if not self.plans or process.stuck:
+            return
+        if process.slot in self.cluster.excluded and not self._can_give(process):
             return
         base = self.bases[max(self.plans)]
         steps = self.cluster.lineage.steps
@@ -448,7 +494,8 @@ class Checks:
         agents = [host.agent for host in self.cluster.hosts if host.agent and host.agent.runs]
         others.append(self.newest([its for one in agents for its in one.reported_memory], base))
         self.ensure(
-            own - 1 <= max([*others, self.cluster.disk.newest() or 0]),
+            own - (worker in self._killed_unheard)
+            <= max([*others, self.cluster.disk.newest() or 0]),
             "no copy is killed",
             f"{process.worker} had the last copy of step {own}: {reason}",
         )
@@ -468,6 +515,7 @@ class Checks:
         )
         for cause, inner in decision.decisions:
             state = inner.state
+            self._note_decision(decision.state.term, inner)
             self.anomaly_checks.on_decision(decision.state.term, cause, inner)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, ev.WorkerSlow):
@@ -528,6 +576,8 @@ class Checks:
             "nothing after the end",
             f"generation {model.generation} makes a step, but the job has ended",
         )
+        self._hand_overs.clear()
+        self._late_readers.clear()
         self.outcome_checks.on_step(model)
         self.disk_checks.on_step(model)
         if model.num_steps == 1:

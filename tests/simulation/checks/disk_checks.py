@@ -64,6 +64,7 @@ class DiskChecks:
         self._terms: dict[int, _Term] = {}
         self._found_damaged: set[int] = set()
         self._unread: set[int] = set()  # checkpoints that the storage has failed to deliver
+        self._witnesses: set[tuple[str, int]] = set()  # the incarnations that have reported a step
         self._scanned_s = inf  # the last look at the disk since the last plan
 
     # ------------------------------------------------------------ what happens
@@ -87,6 +88,8 @@ class DiskChecks:
     def on_change(self, change: ch.Change) -> None:
         if isinstance(change, ch.Published):
             self._on_plan(change)
+        elif isinstance(change, ch.Reported) and isinstance(change.event, ev.WorkerStepped):
+            self._witnesses.add((change.node, change.incarnation))
         elif isinstance(change, ch.Closed):
             self._on_announced(self.cluster.store.term)
         elif isinstance(change, ch.Ordered) and any(
@@ -115,6 +118,7 @@ class DiskChecks:
             self.checks.ensure(not is_on_disk, promise, f"{name} begins again after a checkpoint")
             # If all reports of steps are lost with their nodes, no leader can know of the training.
             is_known = record.archive is not None and record.archive.committed_step > 0
+            is_known |= any(self.cluster.store.is_alive(*node) for node in self._witnesses)
             text = f"{name} begins again after a memory checkpoint"
             if 0 <= self.checks.anomaly_checks.doubted_generation == max(self.checks.plans):
                 # After an anomaly, the first state is the newest good one if no other is left.
@@ -212,8 +216,8 @@ class DiskChecks:
         is_away = state.unreachable_nodes or any(
             k.status in INSIDE for k in state.unranked.values()
         )
-        is_barred = any(  # no worker may start where the memory checkpoint is
-            all((host.name, i) in state.excluded for i in range(host.num_slots))
+        is_barred = any(  # no worker can start where the memory checkpoint is
+            not self.checks.outcome_checks.can_read(host.agent)
             for host in self.cluster.hosts
             if host.agent is not None and host.agent.reported_memory
         )

@@ -23,6 +23,8 @@ class MachineChecks:
         bad_nodes: the nodes that are really broken.
         repaired_nodes: those whose link has come back.
         cut_nodes: those that are excluded because they have failed the node test.
+        suspected_nodes: those that have ever been suspects.
+        proven_nodes: those with which a fault has ever stayed in an exchange.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
@@ -30,6 +32,8 @@ class MachineChecks:
         self.bad_nodes: set[str] = set()
         self.repaired_nodes: set[str] = set()
         self.cut_nodes: set[str] = set()
+        self.suspected_nodes: set[str] = set()
+        self.proven_nodes: set[str] = set()
         self._excluded: set[str] = set()  # the nodes with an excluded slot
         self._not_due: set[str] = set()  # those that the job need not test again yet
         self._first_failed: int | None = None  # the generation with the first symptom
@@ -39,6 +43,9 @@ class MachineChecks:
         if self._first_failed is None and state.errors_seen and state.root_cause is not None:
             self._first_failed = state.root_cause.generation
         self.cut_nodes = {node for node, its in state.broken.items() if not its.is_of_training}
+        self.suspected_nodes.update(state.suspects)
+        if state.exchange is not None and state.exchange.has_stayed:
+            self.proven_nodes.update(slot.node for slot in state.exchange.sources)
         self._excluded = {slot.node for slot in state.excluded}
         self._excluded |= {node for node, its in state.suspects.items() if its.is_proven}
         if self._cluster.settings.has_devices and state.phase is Phase.RUNNING:
@@ -70,7 +77,10 @@ class MachineChecks:
                 filter(cluster.machines.has_shown_enough, self.bad_nodes - self._named)
             )
             checks.ensure(not unnamed, "the bad machine is named", f"{unnamed} is not excluded")
-        elif "deadlock" not in bugs:  # it may be a link that the test does not find
+        elif "deadlock" in bugs:  # it may be a link that the test does not find
+            ends = Outcome.TRAIN_FUNCTION_FAILED, Outcome.UNRECOVERABLE
+            checks.ensure(cluster.outcome in ends, "a bug ends the job", text)
+        else:
             has_ended = cluster.outcome is Outcome.TRAIN_FUNCTION_FAILED
             num_attempts = sum(its >= (self._first_failed or 0) for its in checks.plans)
             text = f"{cluster.outcome} after {num_attempts} generations"

@@ -11,7 +11,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import SIGKILL_STATUS, Outcome, Worker
+from resilient.protocol.model import SIGKILL_STATUS, Outcome, Slot, Worker
 from resilient_run.decisions.cluster import log as ch
 
 if TYPE_CHECKING:
@@ -53,6 +53,7 @@ class OutcomeChecks:
         # The newest step of any generation, and for each generation the value when it began.
         self._newest_step = 0
         self._newest_steps_before: list[int] = []
+        self._was_lost: dict[int, bool] = {}  # by term
         self._has_lacked_nodes = False  # when a leader gave up, since the last plan
 
     def on_change(self, change: ch.Change) -> None:
@@ -186,11 +187,36 @@ class OutcomeChecks:
         ranks have still died without progress after an exclusion."""
         if self.checks.anomaly_checks.may_fail():
             return True
-        has_moved = bool(self.cluster.excluded) and self._stepped[-1:] == [None]
+        has_moved = self._stepped[-1:] == [None] and self._have_deaths_moved()
         # A worker has its rank when the plan is made, which is before it hears of the plan.
         ranks = {member.worker for plan in self.checks.plans.values() for member in plan.members}
         crashes = [crash for worker, crash in self.crashes.items() if worker in ranks]
         return has_moved or max(Counter([*self.raised, *crashes]).values(), default=0) >= 2
+
+    def _have_deaths_moved(self) -> bool:
+        """Return whether a slot was excluded for its deaths, and another one has had as many."""
+        limit = self.cluster.settings.config.max_deaths_per_slot
+        deadly = {slot for slot, number in self._deaths().items() if number >= limit}
+        return len(deadly) > 1 and bool(deadly & self.cluster.excluded)
+
+    def _deaths(self) -> Counter[Slot]:
+        """Return how many processes of each slot have ended, or were to be killed."""
+        slots = {m.worker: m.slot for plan in self.checks.plans.values() for m in plan.members}
+        return Counter(
+            slot
+            for worker, process in self.cluster.processes.items()
+            if process.stage == "gone" or worker in self.to_be_killed
+            if (slot := slots.get(worker, process.slot)) is not None
+        )
+
+    def can_read(self, agent: SimulatedAgent) -> bool:
+        """Return whether a worker can start on this node, as far as the job has tried it."""
+        limit, deaths = 2 * self.cluster.settings.config.max_deaths_per_slot, self._deaths()
+        return any(deaths[Slot(agent.name, i)] < limit for i in range(agent.host.num_slots))
+
+    def on_outcome(self, term: int) -> None:
+        """Look for copies when a leader decides to end the job, because the end kills them."""
+        self._was_lost[term] = self.is_lost_in_memory()
 
     def on_giving_up(self) -> None:
         """Judge the end for a lack of nodes now, because nodes may join before it is announced."""
@@ -210,13 +236,18 @@ class OutcomeChecks:
         # After its wait, a job makes its last attempts on a machine that is still broken. It cannot
         # know that other errors in these attempts have another cause.
         has_waited = self._before_plan_s >= config.min_nodes_timeout_s - SLACK_S
+        has_waited = has_waited and not self._has_standby()
         if has_waited and cluster.machines.fails_in(self.checks.plans[max(self.checks.plans)]):
             return True
-        if has_waited and len(self.raised) > self._num_raised_before_plan:
+        if (
+            has_waited
+            and len(self.raised) > self._num_raised_before_plan
+            and self._has_proven_node()
+        ):
             return True
         waited_s = now_s - self._published_s
         has_bad_start = cluster.bad_start_s >= self._published_s
-        could_not_begin = has_bad_start or self._is_bound_to_damaged_node() or self._too_few_slots()
+        could_not_begin = has_bad_start or self._too_few_slots()
         return waited_s >= config.min_nodes_timeout_s - SLACK_S and could_not_begin
 
     def _is_unrecoverable(self) -> bool:
@@ -229,21 +260,28 @@ class OutcomeChecks:
             return True
         return self._all_copies_are_lost() or self._too_few_slots() or self._lacks_nodes()
 
-    def _is_bound_to_damaged_node(self) -> bool:
-        """Return whether exclusions have left the last plan with too few ranks, and a standby node
-        cannot help, because the other nodes may lack a part of the state."""
-        if not self.checks.plans:
-            return False
-        plan = self.checks.plans[max(self.checks.plans)]
-        barred = [its.slot for its in plan.members if its.slot in self.cluster.excluded]
-        is_bound = plan.mesh is not None or plan.nodes <= {slot.node for slot in barred}
-        is_bound = is_bound or self.is_lost_in_memory()  # only this node may have the state
-        is_few = plan.world_size - len(barred) < self.cluster.settings.min_world_size
-        return bool(barred) and is_bound and is_few
+    def _has_proven_node(self) -> bool:
+        """Return whether the last plan has a node with which a fault has stayed in an exchange."""
+        plans = self.checks.plans
+        return bool(plans and plans[max(plans)].nodes & self.checks.machine_checks.proven_nodes)
+
+    def _has_standby(self) -> bool:
+        """Return whether enough nodes without any blame have been there since the last plan."""
+        cluster, plans = self.cluster, self.checks.plans
+        blamed = {
+            slot.node for slot in cluster.excluded
+        } | self.checks.machine_checks.suspected_nodes
+        there = [
+            known.arrival.num_slots
+            for name, known in cluster.store.nodes.items()
+            if name not in blamed and self._gone_s[name] < self._published_s - SLACK_S
+        ]
+        return bool(plans) and len(there) >= cluster.settings.config.max_nodes
 
     def _all_copies_are_lost(self) -> bool:
         """Return whether the job has trained, has no copy left, and may not begin again."""
         is_lost = self.is_lost_in_memory() and self.checks.disk_at_end is None
+        is_lost = is_lost and self._was_lost.get(self.told_term or self.cluster.store.term, True)
         return any(self._stepped) and is_lost and not self._must_begin_again()
 
     def _must_begin_again(self) -> bool:
@@ -266,32 +304,22 @@ class OutcomeChecks:
             self.cluster.timeline.now_s,
             self.cluster.settings.config.min_nodes_timeout_s,
         )
-        copies = []
+        copies, cut_nodes = [], self.checks.machine_checks.cut_nodes
         for worker, process in self.cluster.living():
             if process.stuck or process.doomed or not process.agent.runs:
                 continue
-            if worker in self.to_be_killed or process.slot in self.cluster.excluded:
-                continue
-            if self._is_too_small(process.agent):
+            if worker in self.to_be_killed or worker.node in cut_nodes:
                 continue
             gone_s = self._gone_s.get(worker.node, -1.0)
             is_given_up = gone_s < self._published_s or now_s - gone_s >= patience_s - SLACK_S
             if worker.node not in self.cluster.store.nodes and is_given_up:
                 continue
             copies += self.checks.trusted(process)
-        for name in self.cluster.store.nodes:
+        for name in self.cluster.store.nodes.keys() - cut_nodes:
             host = self.cluster.host_of(name)
-            if host and host.agent and host.agent.runs and self.checks.has_slots(host.agent):
-                copies += () if self._is_too_small(host.agent) else host.agent.reported_memory
+            if host and host.agent and host.agent.runs and self.can_read(host.agent):
+                copies += host.agent.reported_memory
         return not self.checks.continued(copies, base)
-
-    def _is_too_small(self, agent: SimulatedAgent) -> bool:
-        """Return whether no plan may have this node, because it has lost too many slots. Without a
-        mesh, only a rank can pass its state on."""
-        settings, num_slots = self.cluster.settings, agent.host.num_slots
-        num_lost = sum((agent.name, i) in self.cluster.excluded for i in range(num_slots))
-        most = settings.config.max_nodes * max(settings.slots) - num_lost
-        return settings.parallel is None and num_lost > 0 and most < settings.min_world_size
 
     def _too_few_slots(self) -> bool:
         """Return whether too few slots are left. Excluded slots do not count, and neither do slots

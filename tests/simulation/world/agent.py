@@ -129,9 +129,11 @@ class SimulatedAgent:
         """Those of the reported ones on which a plan must count."""
         checks, steps = self.cluster.checks, self.cluster.lineage.steps
         last_step = self.cluster.roll_backs.checks.last_step
+        void = [orphan.copy for orphan in self.orphans if not orphan.is_sealed]
         return [
             copy
             for copy in self.reported
+            if copy not in void
             if (checks.is_trusted(copy) if copy.is_arena else steps[copy.content] <= last_step)
         ]
 

@@ -126,11 +126,19 @@ class GenerationModel:
             return
         network, store = self.cluster.network, self.plan.store[0]
         reaches = all(node == store or network.can_reach(node, store) for node in self._nodes)
-        if not reaches or not self._all_can_act():
+        if not reaches or not self._all_can_act() or not self._donors_can_give():
             return
         self._joining = True
         for _, process in sorted(self.ranks.items()):
             self._soon(process, 0.02, self._joined)
+
+    def _donors_can_give(self) -> bool:
+        """Return whether each donor runs and reaches its rank, which joins only with its part."""
+        return all(
+            self.cluster.processes[donor].acts
+            and self.cluster.network.can_train(donor.node, self.plan.members[rank].slot.node)
+            for donor, rank in self.plan.donors
+        )
 
     def _soon(self, process: Process, max_s: float, action: Callable[[Process], None]) -> None:
         generation = self.generation
@@ -161,8 +169,9 @@ class GenerationModel:
             self._try_reshard()
             return
         elif rank in resume_point.source_ranks:
-            self._given[rank] = self.cluster.checks.assemble(self.plan, [process])
-            if not self.cluster.arenas.open(self, [process]):
+            givers = self.cluster.checks.givers(self.plan, rank)
+            self._given[rank] = self.cluster.checks.assemble(self.plan, givers)
+            if not self.cluster.arenas.open(self, list(dict.fromkeys([process, *givers]))):
                 return
         else:
             self._waiting.append(process)

@@ -429,7 +429,7 @@ def test_a_standby_node_replaces_a_node_with_one_bad_device(is_dead: bool) -> No
         world.tell(ev.HealthCheckFailed(Slot("b", 1), "too hot"))
     world.out(40, world.own)
     assert world.slots == "a/0 a/1 c/0 c/1"
-    assert world.plan.resume_point.step == 36
+    assert world.plan.resume_point.step == (36 if is_dead else 40)
     world.begin(41)
     assert world.state.excluded == {Slot("b", 1)} and not world.state.suspects
 

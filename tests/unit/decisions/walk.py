@@ -192,11 +192,7 @@ class Walk:
         assert [member.rank for member in plan.members] == list(range(len(workers)))
         assert len(set(workers)) == len(set(slots)) == len(workers)
         assert len(workers) >= self.config.min_world_size
-        if set(slots) & self.state.excluded:  # for one generation, where they hold the only copy
-            assert plan.resume_point.kind is ResumeKind.MEMORY
-            assert self.state.excluded.issuperset(
-                slots[rank] for rank in plan.resume_point.source_ranks
-            )
+        assert not set(slots) & self.state.excluded
         for worker in workers:
             process = self.processes[worker]
             assert self.state.workers[worker].status is Status.ENTERED

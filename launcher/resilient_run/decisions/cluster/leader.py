@@ -11,6 +11,10 @@ the reports that no plan has answered. Then it waits until each node has reporte
 runs. It waits for a node that does not answer at most until its lease ends. From all this,
 failover.py makes the state of the coordinator. Then the coordinator handles the reports in their
 order.
+
+**A rank is late only if the leader has read all reports up to its time limit.** A leader may be
+able to write while no changes reach it. It would then kill ranks that have left their generation in
+time, with their state. So it first writes an empty order, and waits until it reads this *echo*.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import Config, Outcome, Plan, Worker
+from resilient.protocol.model import Config, Outcome, Plan, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks, compare
@@ -77,6 +81,8 @@ class LeaderState(Struct, frozen=True):
         retry_s: when to write the first record again.
         queued_s: since when the queue has not been empty.
         listen_until_s: how long to wait for the reports of the nodes.
+        echo: the number of the empty order that the leader waits to read; 0 if there is none.
+        has_echo: it has read this order, so the time limit of the ranks may pass.
         stopped: the agent does not lead any more.
     """
 
@@ -102,6 +108,8 @@ class LeaderState(Struct, frozen=True):
     listen_until_s: float | None = None
     num_orders: int = 0
     wake_s: float | None = None
+    echo: int = 0
+    has_echo: bool = False
     stopped: bool = False
 
 
@@ -201,6 +209,8 @@ def step(state: LeaderState, event: LeaderEvent, now_s: float) -> LeaderDecision
         if not turn.state.stopped:
             _HANDLERS[type(change)](turn, change)
     turn.flush()
+    if turn.state.has_echo:
+        _time_passed(turn, ev.TimePassed())
     _take_over_if_due(turn)
     _write_if_due(turn)
     return turn.decision()
@@ -271,13 +281,23 @@ class _Turn:
         assert self.state.job is not None
         if self.state.stopped:
             return
-        decision = coordinator.step(self.state.job, event, self.now_s)
+        if (late_s := _unconfirmed_s(self.state, event, self.now_s)) is not None:
+            if not self.state.echo:
+                self.order_nothing()
+                self.set(echo=self.state.num_orders)
+            if isinstance(event, ev.TimePassed):
+                return
+            self.decide(ev.OrdersDelayed(late_s + REPEAT_S))  # any event would end the wait
+        before = self.state.job
+        decision = coordinator.step(before, event, self.now_s)
+        if decision.state.wait != before.wait and not isinstance(event, ev.OrdersDelayed):
+            self.set(echo=0, has_echo=False)
         self.decisions.append((event, decision))
         is_news = decision.state.managed and not self.state.job.managed
         self.set(job=decision.state, wake_s=decision.wake_s)
         if is_news and self.state.published is None:
             # Write this down before the first plan, or the next leader could not know it.
-            self.order((), managed=True)
+            self.order_nothing(managed=True)
         self.enqueue(decision.effects)
 
     def enqueue(self, effects: Iterable[ev.Effect]) -> None:
@@ -325,13 +345,14 @@ class _Turn:
         archive = failover.archive(self.state.job)
         self.write(ch.Published(plan, answered, incarnations, archive))
 
-    def order(self, effects: Sequence[ev.Effect], *, managed: bool = False) -> None:
+    def order_nothing(self, *, managed: bool = False) -> None:
+        """Write an order without effects."""
+        self.set(num_orders=self.state.num_orders + 1)
+        self.write(ch.Ordered(self.state.term, self.state.num_orders, (), managed=managed))
+
+    def order(self, effects: Sequence[ev.Effect]) -> None:
         """Write effects as orders. Large sets of effects are divided, because the size of a record
         is limited."""
-        if managed:
-            number = self.state.num_orders + 1
-            self.set(num_orders=number)
-            self.write(ch.Ordered(self.state.term, number, (), managed=True))
         for first in range(0, len(effects), MAX_EFFECTS_PER_ORDER):
             number = self.state.num_orders + 1
             some = tuple(effects[first : first + MAX_EFFECTS_PER_ORDER])
@@ -355,7 +376,7 @@ class _Turn:
         state = self.state
         if state.stopped:
             return LeaderDecision(state, (Stopped(),), None, (), "does not lead any more")
-        wake_s = None if state.queue else state.wake_s
+        wake_s = None if state.queue or state.echo else state.wake_s
         every = (wake_s, state.retry_s, state.listen_until_s)
         times = [max(time, self.now_s + 0.001) for time in every if time is not None]
         reason = "; ".join(decision.reason for _, decision in self.decisions) or "noted"
@@ -367,6 +388,17 @@ class _Turn:
             reason,
             self.took_over,
         )
+
+
+def _unconfirmed_s(state: LeaderState, event: ev.Event, now_s: float) -> float | None:
+    """Return for how long ranks seem to be late, if this needs an echo; otherwise None."""
+    job = state.job
+    if job is None or job.deadline_s is None or state.has_echo or not job.may_grow:
+        return None
+    delay_s = event.delay_s if isinstance(event, ev.OrdersDelayed) else 0.0
+    is_late = now_s >= job.deadline_s + delay_s
+    kills = job.waits_for(WaitKind.LEAVE, WaitKind.LAST_SOURCE)
+    return now_s - job.deadline_s if is_late and kills else None
 
 
 # ---------------------------------------------------------------- the stream
@@ -438,8 +470,11 @@ def _published(turn: _Turn, change: ch.Published) -> None:
 
 
 def _ordered(turn: _Turn, change: ch.Ordered) -> None:
-    """Read an order of an older leader, for what only this order says."""
+    """Note an echo, or read an order of an older leader, for what only this order says."""
     if change.term == turn.state.term:
+        if change.number == turn.state.echo:
+            turn.flush()  # the reports before the echo may end the wait
+            turn.set(echo=0, has_echo=bool(turn.state.echo))
         return
     turn.set(managed=turn.state.managed or change.managed)
     for effect in change.effects:

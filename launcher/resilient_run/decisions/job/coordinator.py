@@ -58,8 +58,8 @@ The decisions keep the following promises, and the simulator checks their conseq
    network fault would otherwise lose committed steps.
 6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
    would have other parameters than its replicas.
-7. An excluded slot keeps its rank while it has the only copy of the state. It is left out after the
-   next committed step, when other ranks have the state too.
+7. An excluded slot gets no rank, but its state and the memory of its node still count
+   (members/donors.py).
 8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
    debugger can.
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
@@ -103,7 +103,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, union
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
-from resilient_run.decisions.faults import stalls
+from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.policy import explain, root_cause
 from resilient_run.decisions.job import (
     anomalies,
@@ -425,9 +425,7 @@ def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
     unhealthy = draft.state.unhealthy | {event.slot}
     draft.set(excluded=draft.state.excluded | {event.slot}, unhealthy=unhealthy)
     draft.do(ev.ExcludeSlot(event.slot, event.note))
-    # A worker that waits for this slot can never get a rank.
-    warm = [w for w, known in draft.state.unranked.items() if known.slot == event.slot]
-    draft.kill(sorted(warm), "its slot is excluded")
+    hand_overs.dismiss_excluded(draft)
     plan = draft.state.plan
     has_rank = plan is not None and plan.has_slot(event.slot)
     if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
@@ -741,7 +739,7 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
         deaths = {**draft.state.deaths, known.slot: draft.state.deaths.get(known.slot, 0) + 1}
         draft.set(deaths=deaths)
         if deaths[known.slot] >= draft.state.config.max_deaths_per_slot:
-            exclude(draft, [known.slot])
+            exclude(draft, {known.slot} - draft.state.excluded)
     if draft.state.phase is Phase.RUNNING:
         staff(draft, event.worker.node)
 

@@ -19,7 +19,6 @@ from resilient.protocol.model import (
     INSIDE,
     Outcome,
     Phase,
-    Slot,
     StateCopy,
     Status,
     Wait,
@@ -33,6 +32,7 @@ from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import why_not_done
 from resilient_run.decisions.job.orders import kill_if_late, wait_for_killed
 from resilient_run.decisions.members import waits
+from resilient_run.decisions.members.donors import slot_for_reader, starting_on
 from resilient_run.decisions.members.placement import needs_mesh
 from resilient_run.decisions.state import Drain, Ending, JobState
 
@@ -225,7 +225,7 @@ def _write_or_close(draft: DecisionDraft) -> None:
     if draft.drain_is_over or draft.now_s >= ending.by_s:
         _give_up(draft, step, ending.problem or "there was no time left")
         return
-    have_readers = [_start_reader(draft, node) for node in sorted(newest.unread)]
+    have_readers = [start_reader(draft, node) for node in sorted(newest.unread)]
     last = _last_step(state, _readers(state)) if newest.unread else newest
     if draft.now_s < ending.retry_s:
         _wait_for_disk(draft, f"the next attempt to write step {step}", ending.retry_s)
@@ -244,17 +244,13 @@ def _wait_for_disk(draft: DecisionDraft, text: str, until_s: float = inf) -> Non
     draft.limit_wait()
 
 
-def _start_reader(draft: DecisionDraft, node: str) -> bool:
+def start_reader(draft: DecisionDraft, node: str) -> bool:
     """Start a worker on this node, unless one is starting. Return False if no slot is left."""
-    known = (its for worker, its in draft.state.unranked.items() if worker.node == node)
-    if any(its.status is Status.STARTING and not its.killed for its in known):
+    if starting_on(draft.state, node):
         return True
-    # A node that leaves has no slot for a rank any more, but its memory is as good as any other.
-    every = (Slot(node, local_rank) for local_rank in range(draft.state.nodes[node]))
-    slots = [slot for slot in every if slot not in draft.state.excluded]
-    if slots:
-        draft.launch(slots[0], node)
-    return bool(slots)
+    if (slot := slot_for_reader(draft.state, node)) is not None:
+        draft.launch(slot, node)
+    return slot is not None
 
 
 def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:

@@ -16,6 +16,7 @@ _FOR_PLAN = {
     WaitKind.ORPHANS,
     WaitKind.OUTAGE,
     WaitKind.WORKERS,
+    WaitKind.READERS,
     WaitKind.RETURNED,
     WaitKind.SCAN,
     WaitKind.STORE,

@@ -23,7 +23,7 @@ failed. If the job lacks nodes, it also takes other excluded nodes back.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from math import sqrt
 
 from msgspec.structs import replace
@@ -41,9 +41,10 @@ from resilient.protocol.model import (
     Phase,
     Slot,
 )
-from resilient.protocol.ranks import Ranks, describe, from_ranks, has
+from resilient.protocol.ranks import Ranks, describe, from_ranks
 from resilient.protocol.resume_point import newest_step
 from resilient_run.decisions.draft import DecisionDraft, without
+from resilient_run.decisions.faults import hand_overs
 from resilient_run.decisions.faults.policy import (
     ANY_FAULT,
     FaultVerdict,
@@ -56,7 +57,7 @@ from resilient_run.decisions.faults.progress import has_new_step
 from resilient_run.decisions.job.orders import staff, wait_for_killed
 from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.membership import choose_members
-from resilient_run.decisions.members.next_members import find_state, too_few
+from resilient_run.decisions.members.next_members import best_members, find_state, too_few
 from resilient_run.decisions.members.standby import standby_nodes, usable_nodes
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
@@ -240,7 +241,7 @@ def _blame(
     draft.set(exchange=replace(last, has_stayed=True))
     if last.is_within_nodes:
         _exclude_slots(draft, slots, finding.evidence)
-    elif _have_handed_over(draft.state, nodes) or suspect(draft, nodes, finding, may_shrink=True):
+    elif suspect(draft, nodes, finding, may_shrink=True):
         return _goes_on(draft, nodes)
     else:
         proven = dict.fromkeys(sorted(nodes), replace(finding, is_proven=True))
@@ -251,12 +252,6 @@ def _blame(
     outcome = Outcome.UNRECOVERABLE if last.is_within_nodes else Outcome.NODE_LOST
     reason = f"{describe_nodes(nodes)} cannot train, and no other has come: {finding.evidence}"
     return FaultVerdict(draft.state, outcome, reason)
-
-
-def _have_handed_over(state: JobState, nodes: frozenset[str]) -> bool:
-    """Return whether these are suspects that had a rank only to pass their state on, and have done
-    so."""
-    return nodes <= state.suspects.keys() and next_step(state, nodes) is not None
 
 
 def _goes_on(draft: DecisionDraft, nodes: frozenset[str]) -> FaultVerdict:
@@ -308,7 +303,7 @@ def _can_hand_over(
         return False
     if state.doubts_disk:  # the other nodes may well be able to read the checkpoint
         state = replace(state, persisted_step=state.persisted_step or state.doubted_step)
-    step = next_step(replace(state, suspects={**state.suspects, **findings}), findings)
+    step = next_step(replace(state, suspects={**state.suspects, **findings}))
     newest = find_state(state, choose_members(state)).resume_point
     return step is not None and (newest is None or step >= newest.step)
 
@@ -323,36 +318,31 @@ def hand_over(draft: DecisionDraft, findings: Mapping[str, Finding]) -> None:
 def replaceable_nodes(state: JobState) -> dict[str, Finding]:
     """Return the nodes of the plan that have lost slots, if standby nodes can take over from them.
 
-    The other slots of such a node have shards that the job needs. So the node must hand them over.
+    The nodes that have lost most come first, and only as many as the job must replace.
     """
     assert state.plan is not None
-    findings = {}
-    damaged = {slot.node for slot in state.excluded} & state.plan.nodes
-    for node in sorted(damaged.intersection(usable_nodes(state))):
-        slots = _slots(state, node) & state.excluded
-        if any(map(state.plan.has_slot, slots)):
-            lost = describe(from_ranks(slot.local_rank for slot in slots))
-            evidence = f"the job cannot use it without its local {lost}"
-            findings[node] = Finding(evidence, state.committed_step, slots=slots)
-    return findings if _can_hand_over(state, findings) else {}
+    findings: dict[str, Finding] = {}
+    damaged = ({slot.node for slot in state.excluded} & state.plan.nodes) & set(usable_nodes(state))
+    lost = {node: _slots(state, node) & state.excluded for node in sorted(damaged)}
+    for node in sorted(lost, key=lambda node: -len(lost[node]))[: len(standby_nodes(state))]:
+        ranks = describe(from_ranks(slot.local_rank for slot in lost[node]))
+        evidence = f"the job cannot use it without its local {ranks}"
+        findings[node] = Finding(evidence, state.committed_step, slots=lost[node])
+        after = replace(state, suspects={**state.suspects, **findings})
+        chosen = best_members(after)
+        if not too_few(after, chosen, chosen.coming):
+            return findings
+    return {}
 
 
-def next_step(state: JobState, barred: Iterable[str] = ()) -> int | None:
-    """Return the step from which the job would continue, or None if it lacks nodes or a state.
-
-    Args:
-        barred: nodes that the state bars or excludes. The result is also None if one of them would
-            keep a rank, because it has the only copy.
-    """
-    assert state.plan is not None
-    chosen = choose_members(state)
-    ranks = (rank for node in barred for rank in state.plan.ranks_on(node))
-    if any(has(chosen.filled, rank) and rank not in chosen.slots for rank in ranks):
-        return None
+def next_step(state: JobState) -> int | None:
+    """Return the step from which the job would continue, or None if it lacks nodes or a state."""
+    chosen = best_members(state)
     if too_few(state, chosen, chosen.coming):
         return None
-    point = find_state(state, chosen).resume_point
-    return None if point is None else point.step
+    found = find_state(state, chosen)
+    point = found.resume_point
+    return max(found.unread.values(), default=None if point is None else point.step)
 
 
 def _count_fault(draft: DecisionDraft) -> None:
@@ -507,8 +497,7 @@ def _exclude_slots(draft: DecisionDraft, slots: frozenset[Slot], evidence: str) 
     draft.set(excluded=state.excluded | slots)
     for slot in sorted(slots - state.excluded):
         draft.do(ev.ExcludeSlot(slot, evidence, is_proven=True))
-    waiting = (worker for worker, known in state.unranked.items() if known.slot in slots)
-    draft.kill(sorted(waiting), "its slot is excluded")
+    hand_overs.dismiss_excluded(draft)
 
 
 def readmit(
@@ -557,5 +546,6 @@ def can_do_without(state: JobState, node: str) -> bool:
     assert state.plan is not None
     if node not in state.plan.nodes and not state.may_hold(node):
         return True
-    after = replace(state, excluded=state.excluded | _slots(state, node))
-    return next_step(after, [node]) is not None
+    broken = {**state.broken, node: Finding("", state.committed_step)}  # so it is no donor
+    after = replace(state, excluded=state.excluded | _slots(state, node), broken=broken)
+    return next_step(after) is not None

@@ -5,7 +5,7 @@ conditions in their order, and the first one that does not hold is the wait of t
 
 1. There are enough nodes and ranks. A node test that is due comes before that (inspection.py), and
    so does the pause in an outage (outages/pauses.py).
-2. No newer step can appear any more: on disk, or on a node that was cut off.
+2. No newer step can appear any more: on disk, on a node that was cut off, or from a reader.
 3. Every slot has a ready worker.
 4. The last generation cannot be training elsewhere.
 5. The store of the next generation is open.
@@ -49,7 +49,8 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
-from resilient_run.decisions.draft import DecisionDraft, without
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults import hand_overs
 from resilient_run.decisions.faults.policy import (
     is_too_full_to_recover,
     root_cause,
@@ -57,22 +58,21 @@ from resilient_run.decisions.faults.policy import (
     why_no_start,
 )
 from resilient_run.decisions.job import inspection, machines, records, spikes
-from resilient_run.decisions.job.ending import end, end_drain
+from resilient_run.decisions.job.ending import end, end_drain, start_reader
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
 from resilient_run.decisions.job.stop_requests import keep_drained
 from resilient_run.decisions.members import exchange, waits
+from resilient_run.decisions.members.donors import resume_point_with_donors, starting_on
 from resilient_run.decisions.members.membership import Membership, choose_members, members_of
-from resilient_run.decisions.members.next_members import Found, find_state, too_few
+from resilient_run.decisions.members.next_members import Found, best_members, find_state, too_few
 from resilient_run.decisions.members.placement import (
     FULLY_SHARDED,
     PlacedMesh,
     lay_out,
     needs_mesh,
     place_of,
-    resume_point_with_donors,
     show,
-    slots_for_givers,
     without_waiting,
 )
 from resilient_run.decisions.members.standby import slots_of
@@ -109,6 +109,22 @@ class KillLate(NamedTuple):
 
     workers: list[Worker]
     counts: bool = True
+
+
+class StartReaders(NamedTuple):
+    """Start a reader on each of these nodes, unless a worker is starting there."""
+
+    nodes: list[str]
+
+
+class GiveUpReaders(NamedTuple):
+    """Kill the late readers of these nodes."""
+
+    nodes: list[str]
+
+
+class ForgetDamage(NamedTuple):
+    """Look at the disk again, because the damaged checkpoints may have been written anew."""
 
 
 class KeepNodes(NamedTuple):
@@ -149,7 +165,7 @@ class ScanLater(NamedTuple):
 
 Action = (
     StartWorkers | KillLate | KeepNodes | Readmit | RetestNodes | ev.ScanCheckpoints | Wait | Plan
-) | (HandOver | GiveUp | ScanLater | Drain | Ending)
+) | (StartReaders | GiveUpReaders | ForgetDamage | HandOver | GiveUp | ScanLater | Drain | Ending)
 
 
 def notice_shards(draft: DecisionDraft) -> None:
@@ -174,13 +190,16 @@ def advance(draft: DecisionDraft) -> None:
 def carry_out(draft: DecisionDraft, action: Action) -> None:
     match action:
         case StartWorkers(slots, standby):
-            for slot in slots:
-                if slot not in draft.state.excluded:  # KillLate may just have excluded it
-                    draft.launch(slot, slot.node)
-            if slots:
-                draft.why(f"starting workers for {len(slots)} slots")
-            if standby:
-                staff(draft, needed=True)
+            _start_workers(draft, slots, standby=standby)
+        case StartReaders(nodes):
+            for node in nodes:
+                start_reader(draft, node)
+        case GiveUpReaders(nodes):
+            _give_up_readers(draft, nodes)
+        case ForgetDamage():
+            draft.set(damaged_steps=())
+            draft.set_recovery(scan_needed=True, scan_worker=None)
+            advance(draft)
         case KillLate(workers, counts=True):
             kill_late(draft, workers)
         case KillLate(workers):
@@ -220,6 +239,23 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             _stop_unless_nodes_stay(draft, action)
         case Ending(outcome, reason):
             end(draft, outcome, reason)
+
+
+def _start_workers(draft: DecisionDraft, slots: tuple[Slot, ...], *, standby: bool) -> None:
+    for slot in slots:
+        if slot not in draft.state.excluded:  # KillLate may just have excluded it
+            draft.launch(slot, slot.node)
+    if slots:
+        draft.why(f"starting workers for {len(slots)} slots")
+    if standby:
+        staff(draft, needed=True)
+
+
+def _give_up_readers(draft: DecisionDraft, nodes: list[str]) -> None:
+    kill_late(draft, [worker for node in nodes for worker in starting_on(draft.state, node)])
+    hand_overs.give_up(draft, nodes)
+    draft.set(wait=None)
+    advance(draft)
 
 
 def _stop_unless_nodes_stay(draft: DecisionDraft, drain: Drain) -> None:
@@ -274,7 +310,7 @@ def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
     if by_s is None:
         by_s = now_s + worker_timeout_s(state)
     late = now_s >= by_s
-    chosen = choose_members(state, give_up_waiting=late or _can_shrink_in_outage(state))
+    chosen = best_members(state, give_up_waiting=late or _can_shrink_in_outage(state))
     if late:
         # A spare that is still starting after this time is stuck. If it stayed, every later
         # recovery would wait for it again.
@@ -283,13 +319,8 @@ def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
     if late and chosen.late_sources:
         yield from _restart_sources(state, now_s, chosen.late_sources)
         return
-    if chosen.source_nodes and too_few(state, chosen, chosen.coming):
-        # The nodes with the newest step may have fewer slots than the nodes that they replace.
-        chosen = choose_members(state, give_up_waiting=late, adds_sources=False)
     if shortage := too_few(state, chosen):
         yield from _get_more(state, now_s, chosen, shortage, by_s)
-    elif readmit := _readmit_source(state):
-        yield readmit
     else:
         yield from _get_state(state, now_s, chosen, by_s)
 
@@ -383,33 +414,26 @@ def _unproven_suspects(state: JobState) -> frozenset[str]:
     return frozenset(node for node in suspects if not state.suspects[node].is_proven)
 
 
-def _readmit_source(state: JobState) -> Readmit | None:
-    """Return a suspect with a step that the others have lost since it gave up its ranks."""
-    for node in filter(state.may_hold, sorted(_unproven_suspects(state))):
-        step = machines.next_step(state)
-        if step is not None and step < state.committed_step:
-            after = replace(state, suspects=without(state.suspects, [node]))
-            if (machines.next_step(after) or 0) > step:
-                return Readmit(frozenset({node}), "it has the newest copy of the state")
-    return None
-
-
 def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -> Iterator[Action]:
     """Yield the actions of a job that has enough ranks, up to a plan that loses no step."""
     assert state.plan is not None
-    if state.parallel is not None and state.plan.mesh is not None:
-        # More ranks do not always make a faster mesh. Then it is useless to wait for them.
-        chosen = without_waiting(state, chosen)
+    chosen = without_waiting(state, chosen)
     found = find_state(state, chosen)
     wait = _for_lost_nodes(state, now_s, found, by_s)
     # Two generations that train at the same time would write different states for the same step.
     for_orphans = waits.for_orphans(state, now_s)
-    has_waited = state.waits_for(*FOR_CUT_OFF) and not (wait or for_orphans)
+    is_settled = not (wait or for_orphans)
+    if is_settled and _may_be_rewritten(state, found):
+        yield ForgetDamage()
+        return
+    has_waited = state.waits_for(*FOR_CUT_OFF) and is_settled
     needs_scan = _needs_scan(state, found.resume_point, has_waited)
     is_blind = needs_scan and _may_discard(state, found.resume_point)
     if needs_scan and (scanner := _scanner(state, chosen)) is not None:
         wait = (yield from _scan(state, now_s, scanner, by_s, is_blind)) or wait
-    wait = wait or (yield from _start_givers(state, now_s, chosen, found, by_s))
+    if wait is None and (unread := _unread_nodes(state, found)):
+        yield from _get_readers(state, now_s, chosen, found, unread)
+        return
     # Give up only if no copy of the state can appear any more. A worker that is still starting may
     # find a checkpoint on disk.
     may_appear = wait is not None or (chosen.waiting and state.config.persists)
@@ -427,18 +451,32 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
 # ---------------------------------------------------------------- the newest step
 
 
-def _start_givers(
-    state: JobState, now_s: float, chosen: Membership, found: Found, by_s: float
-) -> Generator[Action, None, Wait | None]:
-    """Start workers that read the memory checkpoints of nodes without a rank. Return the wait for
-    them, or None if none is needed. Only a mesh can receive its state from such a worker."""
-    if found.resume_point is not None or state.parallel is None or now_s >= by_s:
-        return None
-    if not (slots := slots_for_givers(state, chosen)):
-        return None
-    taken = {known.slot for known in state.unranked.values()}
-    yield StartWorkers(tuple(slot for slot in slots if slot not in taken))
-    return _for_workers(by_s)
+def _unread_nodes(state: JobState, found: Found) -> list[str]:
+    """Return the nodes that need readers. Those whose members were late have had their time."""
+    return sorted(found.unread and find_state(state, best_members(state)).unread)
+
+
+def _get_readers(
+    state: JobState, now_s: float, chosen: Membership, found: Found, nodes: list[str]
+) -> Iterator[Action]:
+    """Yield the actions of a job whose newest step needs the memory of these nodes."""
+    until_s = state.deadline_s if state.waits_for(WaitKind.READERS) else None
+    if until_s is None:
+        timeout_s = state.config.rendezvous_timeout_s  # if the job has an older step
+        until_s = now_s + (timeout_s if found.resume_point else worker_timeout_s(state))
+    elif now_s >= until_s:
+        yield GiveUpReaders(nodes)
+        return
+    yield StartWorkers(chosen.to_start)
+    yield StartReaders(nodes)
+    text = f"a new worker to read the state in the memory of {waits.describe_nodes(nodes)}"
+    yield Wait(WaitKind.READERS, text, until_s)
+
+
+def _may_be_rewritten(state: JobState, found: Found) -> bool:
+    """Return whether the job needs a checkpoint, and nobody can tell how far the last generation
+    has come. It may have replaced the damaged checkpoints. If it has not, a rank finds out."""
+    return bool(state.damaged_steps) and found.is_checkpoint and not state.generation.is_step_known
 
 
 def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: bool) -> bool:
@@ -529,7 +567,7 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
 
 def _without_resume_point(
     state: JobState, found: Found, is_blind: bool
-) -> KeepNodes | Readmit | GiveUp | ScanLater | Ending | None:
+) -> KeepNodes | GiveUp | ScanLater | Ending | None:
     """Return what a job does that has nothing to continue from. None: it begins again.
 
     Args:
@@ -545,10 +583,7 @@ def _without_resume_point(
     # on its way, or lost with its leader.
     if holders := frozenset(filter(state.may_hold, state.leaving_nodes)):
         return KeepNodes(holders)
-    may_begin_again = _has_had_no_copy(state)  # this is better than a node that cannot train
-    suspects = _unproven_suspects(state) if may_begin_again else state.suspects
-    if holders := frozenset(filter(state.may_hold, suspects)):
-        return Readmit(holders, "it has the last copy of the state")
+    may_begin_again = _has_had_no_copy(state)
     if state.roll_back is not None:
         # A request that is repeated before the first step discards nothing.
         assert state.plan is not None
@@ -664,19 +699,33 @@ def _next_plan(
     plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))
     if state.parallel is not None:
         return _with_mesh(state, chosen, plan)
-    resume_point = _with_history(state, resume_point)
+    return _without_mesh(state, chosen, found, plan)
+
+
+def _without_mesh(state: JobState, chosen: Membership, found: Found, plan: Plan) -> Plan:
+    """Return the plan with its members, each of which has the whole state."""
+    last, resume_point = state.plan, _with_history(state, plan.resume_point)
+    assert last is not None
     members = members_of(state, chosen)
     if pairs := exchange.swaps(state.exchange, [member.slot for member in members]):
         order, sources = exchange.swapped(pairs, len(members)), from_spans(resume_point.sources)
         members = tuple(replace(members[old], rank=new) for new, old in enumerate(order))
         sources = from_ranks(new for new, old in enumerate(order) if has(sources, old))
         resume_point = replace(resume_point, sources=spans(sources))
+    plan = replace(plan, runs=runs_of(members))
+    if found.offers and resume_point.kind is ResumeKind.MEMORY:
+        given, donors = resume_point_with_donors(
+            members, [], found.offers, committed_step=state.committed_step, persisted_step=None
+        )
+        assert given is not None
+        resume_point = _with_history(state, given)
+        plan = replace(plan, donors=donors)
     if (mismatch := state.mismatch) is not None:
         if [member.slot for member in members] != [member.slot for member in last.members]:
             mismatch = replace(mismatch, checksums=())  # they would accuse the wrong slots
         resume_point = replace(resume_point, mismatch=mismatch)
     size = last.first_world_size or len(members)
-    return replace(plan, runs=runs_of(members), resume_point=resume_point, first_world_size=size)
+    return replace(plan, resume_point=resume_point, first_world_size=size)
 
 
 def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
@@ -708,7 +757,9 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
     assert isinstance(placed, PlacedMesh)  # too_few() has checked that a mesh fits
     begins = template.resume_point.kind is ResumeKind.INITIAL
     resume_point, donors = resume_point_with_donors(
-        placed,
+        placed.members,
+        placed.held,
+        placed.others,
         committed_step=0 if begins else state.committed_step,
         persisted_step=state.persisted_step,
     )
@@ -766,8 +817,9 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         recovery=RecoveryState(),
         outage=pauses.with_time(state, draft.now_s),
     )
-    draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     draft.enter(Phase.RESTORING)
+    hand_overs.dismiss_excluded(draft)
+    draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
 
@@ -793,11 +845,9 @@ def _make_spares(draft: DecisionDraft, plan: Plan) -> None:
     replace any rank on their node."""
     idle = set(plan.idle)
     for worker, known in sorted(draft.state.unranked.items()):
-        if known.slot is None or known.killed:
+        if known.slot is None or known.killed or known.slot in draft.state.excluded:
             continue
-        if known.slot in draft.state.excluded:
-            draft.kill([worker], "its slot is excluded")
-        elif known.slot in idle:
+        if known.slot in idle:
             idle.discard(known.slot)
         elif worker.node in plan.nodes:
             draft.change(worker, slot=None)

@@ -29,7 +29,7 @@ from resilient.protocol.model import (
 from resilient.protocol.ranks import Ranks, from_ranks, from_spans
 from resilient.protocol.ranks import count as count_ranks
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import stalls
+from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.policy import judge
 from resilient_run.decisions.job import (
     anomalies,
@@ -274,6 +274,7 @@ def _decide(draft: DecisionDraft) -> None:
     if draft.state.recovery.renewed:  # the job has decided, and has waited for the old processes
         draft.enter(Phase.COLLECTING)
         return
+    hand_overs.note_end_of_generation(draft)
     verdict = judge(draft.state)
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
@@ -338,6 +339,7 @@ def _advance_running(draft: DecisionDraft) -> None:
     """End the generation if the training is over, if the job stops, or if other slots should be
     used."""
     assert draft.state.plan is not None
+    hand_overs.note_restored(draft)
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
@@ -353,11 +355,6 @@ def _advance_running(draft: DecisionDraft) -> None:
         return
     if draft.state.generation.pause_reason:
         draft.set(wait=None)
-        return
-    # An excluded slot keeps its rank if it has the only copy of the state. After a committed step,
-    # the other ranks have a copy too, so the slot can be left out.
-    if draft.state.generation.stepped and any(map(draft.state.plan.has_slot, draft.state.excluded)):
-        abort(draft, "other ranks now have the state that only an excluded slot had")
         return
     for_test = inspection.watch_standby(draft)
     due_s = None if inspection.is_testing_newcomers(draft.state) else scale_up_due_s(draft.state)

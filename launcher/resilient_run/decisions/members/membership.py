@@ -186,36 +186,6 @@ class _Draft:
         num_nodes = self.num_nodes + len(nodes)
         return size < self.state.min_world_size or num_nodes < self.state.config.min_nodes
 
-    def newest_held(self) -> int:
-        """Return the newest step of which one of these ranks has a copy; -1 if none has any."""
-        stay = self.filled & ~from_ranks(self.substitutes)
-        held = [what for ranks, what in self.state.roster.state_copies if ranks & stay]
-        others = (*self.substitutes.values(), *self.idle.values())
-        held += [self.state.unranked[worker].state_copies for worker in others]
-        return max((state_copy.step for what in held for state_copy in what), default=-1)
-
-    def keep_last_source(self, nodes: Sequence[Standby]) -> None:
-        """Let an excluded or leaving slot keep its rank if only its worker has a copy of the state.
-        It is left out later, when the other ranks have received the state.
-
-        Args:
-            nodes: standby nodes that join.
-        """
-        if self.is_few(nodes):
-            return
-        waiting = self.barred & self.state.roster.waiting & ~self.state.roster.killed
-        source_ranks = [
-            held & waiting
-            for held, what in self.state.roster.state_copies
-            # One shard of a mesh is of no use without the others.
-            if held & waiting and any(h.num_shards == 1 for h in what)
-        ]
-        first = min((held & -held for held in source_ranks), default=0)
-        dropped = self.dropped & ~first
-        num_nodes = self._num_nodes(dropped)
-        if num_nodes + len(nodes) <= self.state.config.max_nodes:
-            self.filled, self.dropped, self.num_nodes = self.filled | first, dropped, num_nodes
-
     def come_in(self, nodes: Sequence[Standby]) -> None:
         """Give ranks to the workers of these standby nodes."""
         places = (place for node in nodes for place in node.ready)
@@ -256,8 +226,6 @@ def choose_members(
     ready, late = _joining_nodes(state, room, sources, replaces)
     if absent:
         chosen.add_slots(absent, waits=waits or (bool(late_sources) and not give_up_waiting))
-    elif max([chosen.newest_held(), *(one.held_step for one in ready)]) < 0:
-        chosen.keep_last_source(ready)
     if sources:
         # A worker that has lost its rank may have the state, on a node that has other workers too.
         chosen.add_returned(sources)

@@ -10,9 +10,16 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from resilient.protocol.model import Group, ResumePoint
+from resilient.protocol.ranks import bit, has, union
 from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
 from resilient_run.decisions.members import waits
-from resilient_run.decisions.members.membership import Membership, held_by, memory_checkpoints_for
+from resilient_run.decisions.members.donors import Copies, Offer, as_groups, outside_of
+from resilient_run.decisions.members.membership import (
+    Membership,
+    choose_members,
+    held_by,
+    memory_checkpoints_for,
+)
 from resilient_run.decisions.members.placement import held_by_all, why_no_mesh
 from resilient_run.decisions.members.standby import Standby, slots_of
 from resilient_run.decisions.state import JobState
@@ -37,29 +44,49 @@ def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ())
     return why_no_mesh(state, chosen, [slot for n in coming for slot in slots_of(state, n.node)])
 
 
+def best_members(state: JobState, *, give_up_waiting: bool = False) -> Membership:
+    """Return the result of `choose_members`. The nodes with the newest step get ranks, unless they
+    have too few slots. Then they are donors."""
+    chosen = choose_members(state, give_up_waiting=give_up_waiting)
+    if chosen.source_nodes and too_few(state, chosen, chosen.coming):
+        return choose_members(state, give_up_waiting=give_up_waiting, adds_sources=False)
+    return chosen
+
+
 class Found(NamedTuple):
-    """The state that the members of the next generation have, or can read.
+    """The state that the members of the next generation have, can read, or can get from donors.
 
     Attributes:
         held: their copies.
         is_checkpoint: the newest of them is from a checkpoint, so lost nodes may have a newer one.
+        offers: the possible donors, if the members lack the step.
+        unread: the nodes whose memory would give a newer step if they had readers, and this step.
     """
 
     held: list[Group]
     resume_point: ResumePoint | None
     is_checkpoint: bool
+    offers: list[Offer]
+    unread: dict[str, int]
 
 
 def find_state(state: JobState, chosen: Membership) -> Found:
-    """Return the newest step that these members have, or can read."""
+    """Return the newest step that these members have, can read, or can get from donors."""
     last = state.plan
     assert last is not None
     held = held_by(state, chosen) if state.parallel is None else held_by_all(state, chosen)
     whole = choose_copies(held)
     is_checkpoint = whole is None
+    offers, unread = list[Offer](), dict[str, int]()
     if whole is None or whole.step < state.committed_step:
         # The ranks lack the newest step. A node may have a newer checkpoint in its memory.
-        held += memory_checkpoints_for(state, chosen)
+        own, held = held, held + memory_checkpoints_for(state, chosen)
+        outside = outside_of(state, chosen)
+        given = as_groups(outside.offers)
+        if given and newest_step(held + given) > newest_step(held):
+            whole = choose_copies(own + as_groups(outside.own))
+            offers, held = outside.offers, held + given
+        unread = _needed(state, held + given, outside.unread)
         is_checkpoint = whole is None or newest_step(held) > whole.step
     if whole is not None and last.mesh is not None:
         # A mesh continues from the peer checkpoints of its last generation at once. Older shards
@@ -71,4 +98,16 @@ def find_state(state: JobState, chosen: Membership) -> Found:
         committed_step=0 if state.mismatch and not state.doubts_disk else state.committed_step,
         persisted_step=state.persisted_step,
     )
-    return Found(held, resume_point, is_checkpoint)
+    return Found(held, resume_point, is_checkpoint, offers, unread)
+
+
+def _needed(state: JobState, held: list[Group], unread: dict[str, Copies]) -> dict[str, int]:
+    """Return the value of `Found.unread`. The copies in `held` need no reader."""
+    if not unread:
+        return {}
+    at_hand = [(bit(0), copies) for _, copies in held]
+    whole = choose_copies(at_hand + as_groups(list(unread.items()), 1))
+    if whole is None or whole.step <= max(newest_step(held), state.persisted_step or -1):
+        return {}
+    needed = union(holders for holders in whole.holders().values() if not has(holders, 0))
+    return {node: whole.step for index, node in enumerate(unread, 1) if has(needed, index)}

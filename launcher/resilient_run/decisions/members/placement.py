@@ -2,9 +2,8 @@
 
 decisions/members/membership.py says which workers are there, and protocol/mesh/layout.py chooses
 the mesh and the place of each slot. A worker that gets no place may have a part of the state that
-no rank has. Such a worker is a *donor*: it gives this part to a rank before the ranks begin. So the
-mesh can be chosen for its speed alone, whatever state the workers have. A node that was asked to
-leave hands over its shards in the same way.
+no rank has. Such a worker is a donor (donors.py). So the mesh can be chosen for its speed alone,
+whatever state the workers have.
 
 A train function asks for a mesh with `parallel=`. A function that only calls `fully_shard` asks for
 none, so its first plan has no mesh. But its copies of the state have a `sharding_id`. When the
@@ -21,8 +20,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
 
-from msgspec.structs import replace
-
 from resilient.errors import ConfigError
 from resilient.protocol.mesh.layout import Mesh, MeshLayout, Refusal, choose, fastest
 from resilient.protocol.mesh.parallel import Parallel
@@ -30,17 +27,15 @@ from resilient.protocol.model import (
     Group,
     Member,
     Plan,
-    ResumeKind,
-    ResumePoint,
     Slot,
     StateCopy,
-    Status,
     Worker,
 )
-from resilient.protocol.ranks import bit, from_ranks, from_spans, full, iterate, spans
-from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
+from resilient.protocol.ranks import bit, from_ranks, iterate
+from resilient.protocol.resume_point import newest_step
 from resilient_run.decisions.members import exchange
-from resilient_run.decisions.members.membership import Membership, leaving_ranks
+from resilient_run.decisions.members.donors import as_groups, outside_of
+from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.state import JobState
 
 FULLY_SHARDED = Parallel(shard_data=True)
@@ -54,7 +49,7 @@ class PlacedMesh:
         members: in the order of their ranks.
         idle: slots that have no place, and whose worker waits or is still starting.
         held: the copies of the state that the members have, by their new ranks.
-        others: the workers of idle slots, with the copies that they have.
+        others: the workers without a place, with the copies that they can give.
     """
 
     layout: MeshLayout
@@ -117,7 +112,8 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     """Return the membership without the ranks that the job waits for, if the ready workers make an
     equally fast mesh and have an equally new step. Otherwise return it unchanged."""
     parallel = allowed(state)
-    if not chosen.waiting or not isinstance(parallel, Parallel):
+    assert state.plan is not None
+    if not chosen.waiting or state.plan.mesh is None or not isinstance(parallel, Parallel):
         return chosen
     ready = [slot for slot, _ in _ready(state, chosen)]
     if not state.config.replace and len(_counts(ready)) < state.config.min_nodes:
@@ -153,9 +149,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         layout = dataclasses.replace(layout, slots=slots[:size], idle=tuple(sorted(slots[size:])))
     members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
     held, others = _held_by(state, chosen, workers, layout)
-    givers = _givers(state, chosen)
-    others += [(worker, state_copies) for worker, state_copies in givers if state_copies]
-    readers = {worker.node: worker for worker in sorted([*workers.values(), *dict(givers)])}
+    readers = {worker.node: worker for worker in sorted(workers.values())}
     in_memory = {node: in_memory_of(state, node) for node in readers}
     # Each worker can read the memory checkpoints of its node.
     ranks_on: dict[str, int] = {}
@@ -167,7 +161,8 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         if node not in ranks_on and in_memory[node]:
             giving[worker] = giving.get(worker, ()) + in_memory[node]
     idle = _idle_slots(state, chosen, layout)
-    return PlacedMesh(layout, tuple(members), idle, held, tuple(sorted(giving.items())))
+    offers = *sorted(giving.items()), *outside_of(state, chosen).offers
+    return PlacedMesh(layout, tuple(members), idle, held, offers)
 
 
 def layout_of(plan: Plan) -> MeshLayout | None:
@@ -177,38 +172,6 @@ def layout_of(plan: Plan) -> MeshLayout | None:
         return None
     mesh = plan.mesh or (1, plan.world_size, 1)
     return MeshLayout(*mesh, tuple(member.slot for member in plan.members), plan.idle)
-
-
-def resume_point_with_donors(
-    placed: PlacedMesh, *, committed_step: int, persisted_step: int | None
-) -> tuple[ResumePoint | None, tuple[tuple[Worker, int], ...]]:
-    """Return the newest step that the members and the idle workers have together, and the donors.
-
-    The ranks with the state include those that receive a part of it from a donor.
-    """
-    size = len(placed.members)
-    giving = [
-        (bit(size + i), tuple(h for h in state_copies if h.sharding_id))
-        for i, (_, state_copies) in enumerate(placed.others)
-    ]
-    everyone = [*placed.held, *giving]
-    resume_point = newest_resume_point(
-        everyone, committed_step=committed_step, persisted_step=persisted_step
-    )
-    whole = choose_copies(everyone)
-    if resume_point is None or resume_point.kind is not ResumeKind.MEMORY or whole is None:
-        return resume_point, ()
-    inside = full(size)
-    donors: list[tuple[Worker, int]] = []
-    given = 0
-    for _, ranks in sorted(whole.holders().items()):
-        if not ranks & inside and not ranks & given:
-            first = next(iterate(ranks))
-            given |= bit(first)
-            worker = placed.others[first - size][0]
-            donors.append((worker, _taker(placed, worker, len(donors))))
-    sources = from_spans(resume_point.sources) & inside | from_ranks(rank for _, rank in donors)
-    return replace(resume_point, sources=spans(sources)), tuple(donors)
 
 
 def in_memory_of(state: JobState, node: str) -> tuple[StateCopy, ...]:
@@ -222,10 +185,11 @@ def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
 
     The result says which steps exist. Only `lay_out` knows which ranks will have them.
     """
-    groups = _held_by_workers(state, chosen)
+    outside = outside_of(state, chosen)
+    groups = _held_by_workers(state, chosen) + as_groups(outside.own)
     if any(state.in_memory.values()):
         nodes = [slot.node for slot, _ in _ready(state, chosen)]
-        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in _givers(state, chosen))]):
+        for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in outside.read)]):
             shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
             groups += [(bit(0), shards)] if shards else []
     return groups
@@ -239,17 +203,8 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
     groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
     held = [state.unranked[worker].state_copies for worker in others]
-    held += [state_copies for _, state_copies in _givers(state, chosen)]
     groups += [(bit(rank), what) for rank, what in enumerate(held, state.plan.world_size)]
     return [(ranks, what) for ranks, what in groups if ranks and what]
-
-
-def _taker(placed: PlacedMesh, donor: Worker, number: int) -> int:
-    """Return the rank that receives the state from this donor: one on the same node, if there is
-    one."""
-    near = [member.rank for member in placed.members if member.slot.node == donor.node]
-    ranks = near or range(len(placed.members))
-    return ranks[number % len(ranks)]
 
 
 def show(plan: Plan) -> str:
@@ -306,43 +261,6 @@ def _ready(state: JobState, chosen: Membership) -> Iterator[tuple[Slot, Worker]]
         slot = chosen.slots.get(rank) or last[rank].slot
         yield slot, chosen.substitutes.get(rank) or last[rank].worker
     yield from chosen.idle.items()
-
-
-def slots_for_givers(state: JobState, chosen: Membership) -> list[Slot]:
-    """Return a slot on each node that has shards to hand over in its memory, but no ready worker
-    that could read them."""
-    served = {worker.node for worker, _ in _givers(state, chosen)}
-    found = []
-    for node in sorted(state.nodes.keys() & _giving_nodes(state, chosen) - served):
-        if any(its.num_shards > 1 for its in in_memory_of(state, node)):
-            slots = (Slot(node, local_rank) for local_rank in range(state.nodes[node]))
-            found += [slot for slot in slots if slot not in state.excluded][:1]
-    return found
-
-
-def _giving_nodes(state: JobState, chosen: Membership) -> frozenset[str]:
-    """Return the nodes that hand over their state, and those that are left out because they have
-    lost a slot."""
-    damaged = {slot.node for slot in state.excluded} - state.barred_nodes - state.broken.keys()
-    if damaged:
-        damaged -= {slot.node for slot, _ in _ready(state, chosen)}
-        damaged -= {slot.node for slot in _waited_for(state, chosen)}
-    return state.giving_nodes | damaged
-
-
-def _givers(state: JobState, chosen: Membership) -> list[tuple[Worker, tuple[StateCopy, ...]]]:
-    """Return the waiting workers on the nodes that hand over their state, with their shards."""
-    nodes = _giving_nodes(state, chosen)
-    if not nodes:
-        return []
-    givers = []
-    for worker in sorted({*state.workers_of(leaving_ranks(state)), *state.unranked}):
-        known = state.worker(worker) if worker.node in nodes else None
-        if known is None or known.killed or known.slot in state.excluded:
-            continue  # the next plan ends the workers of excluded slots
-        if known.status in (Status.READY, Status.FINISHED):
-            givers.append((worker, tuple(held for held in known.state_copies if held.sharding_id)))
-    return givers
 
 
 def _waited_for(state: JobState, chosen: Membership) -> list[Slot]:

@@ -11,8 +11,10 @@ import pytest
 
 from resilient_run.commands.tools import main
 from tests.jobs.launcher.harness import Launcher, is_alive
-from tests.jobs.recovery.harness import EXACT, Run
+from tests.jobs.recovery.cluster.test_replaced_nodes import SCRIPT, HeldNodes
+from tests.jobs.recovery.harness import EXACT, Run, assert_same_state
 from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
+from tests.support.forms import slow
 from tests.support.step_gate import StepGate
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -107,6 +109,38 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
     assert run.code == 0, run.text()
     assert {member.slot.local_rank for member in run.plans()[1].members} == {0, 2}
     assert_same_training(run, exact_unbroken())
+
+
+@pytest.mark.parametrize(
+    ("layout", "ranks_die"),
+    [("ddp", False), slow("fsdp", False), slow("ddp", True), slow("fsdp", True)],
+)
+def test_a_standby_node_gets_the_state_that_only_excluded_slots_have(
+    launcher, probe, etcd, unbroken, tmp_path, layout, ranks_die
+):
+    """If the ranks die, a reader finds the memory checkpoint of DDP, or the arenas of FSDP2."""
+    argument = f"--layout={layout}"
+    options = "--nnodes=1:1", "--memory-checkpoint-every=2", "--hang-timeout=off", "--spares=0"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "11",
+        script=SCRIPT, options=(*options, *probe.options), num_slots=2,
+    )  # fmt: skip
+    first = job.start()
+    ranks = job.wait_held(0, num_nodes=1)
+    probe.say(("exclude", 0), ("exclude", 1))
+    wait_until(lambda: "ranks can continue" in first.stderr, "the job waits", job.seen)
+    for _, pid in ranks * ranks_die:
+        os.kill(pid, signal.SIGKILL)
+    job.options = options
+    job.start()
+    run = Run.of_agents(job.agents, job.out)
+    assert run.code == 0, job.seen()
+    before, after = run.plans()
+    assert {donor.node for donor, _ in after.donors} == set(before.nodes) != set(after.nodes)
+    assert after.resume_point.step in (range(1, 11) if ranks_die and layout == "ddp" else [11]), (
+        job.seen()
+    )
+    assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2))
 
 
 STUBBORN = """
