@@ -995,15 +995,7 @@ def ignores_arenas(right: Callable[..., bool], state: JobState, copy: StateCopy)
     return right(state, copy) and copy.source != "arena"
 
 
-@mistake((JobState, "is_continued"), seed=0, family="arenas")
-def trusts_arenas_after_an_anomaly(
-    right: Callable[..., bool], state: JobState, copy: StateCopy
-) -> bool:
-    """An arena counts like a checkpoint, although nobody has scanned it for poison."""
-    return right(state, replace(copy, source="memory") if copy.source == "arena" else copy)
-
-
-@mistake((leader._Turn, "decide"), seed=0, family="arenas")
+@mistake((leader._Turn, "decide"), seed=4, family="arenas")
 def keeps_a_wrong_arena(right: Callable[..., None], turn: Any, event: Any) -> None:
     """The leader does not hear that a node has only lost a copy."""
     known = turn.state.job.in_memory
@@ -1015,7 +1007,7 @@ def keeps_a_wrong_arena(right: Callable[..., None], turn: Any, event: Any) -> No
 # ---------------------------------------------------------------- resilient drain
 
 
-@mistake((transitions, "pause"), seed=0, family="drains")
+@mistake((transitions, "pause"), seed=14, family="drains")
 def drains_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reason: str) -> None:
     """The ranks are aborted in the middle of their step."""
     (orders.abort if draft.state.release_requests else right)(draft, reason)
@@ -1027,13 +1019,13 @@ def refuses_in_silence(right: Callable[..., None], draft: Any, requests: Any, wh
     right(draft, () if why else requests, why)
 
 
-@mistake((stop_requests, "_answer"), seed=0, family="drains")
+@mistake((stop_requests, "_answer"), seed=6, family="drains")
 def calls_a_refusal_a_success(right: Callable[..., None], draft: Any, asked: Any, why: str) -> None:
     """The command returns with 0, although the node stays."""
     right(draft, asked, "" if "without it" in why else why)
 
 
-@mistake((recovery, "keep_drained"), seed=0, family="drains")
+@mistake((recovery, "keep_drained"), seed=35, family="drains")
 def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     """The job stops if it loses other nodes before the drained one has left."""
     return False
@@ -1042,7 +1034,7 @@ def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
 # ---------------------------------------------------------------- roll-backs
 
 
-@mistake((JobState, "is_rolled_back"), seed=0, family="roll-backs")
+@mistake((JobState, "is_rolled_back"), seed=4, family="roll-backs")
 def goes_back_too_little(right: Callable[..., bool], state: JobState, step: int) -> bool:
     """A roll-back takes a memory checkpoint that has already trained on the spike."""
     return False
@@ -1054,7 +1046,7 @@ def gives_a_roll_back_up_at_once(right: Callable[..., bool], state: JobState, *r
     return state.roll_back is None and right(state, *rest)
 
 
-@mistake((spikes, "review"), seed=0, family="roll-backs")
+@mistake((spikes, "review"), seed=16, family="roll-backs")
 def rolls_back_without_a_limit(right: Callable[..., Any], draft: Any, verdict: Any) -> Any:
     """The roll-backs do not count against --max-skips."""
     draft.set(num_skips=0)

@@ -73,6 +73,18 @@ def an_arena_is_wrong_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> 
     patch.setattr(coordinator, "has_checkpoint", bool)
 
 
+@story(Outcome.UNRECOVERABLE)
+def a_new_leader_loses_the_first_memory_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """The new leader believes that there has never been one, and begins again at step 0."""
+
+    def see_memories(right: Any, draft: DecisionDraft, *arguments: Any) -> Any:
+        is_young, rest = draft.state.is_young, right(draft, *arguments)
+        draft.set(is_young=is_young)
+        return rest
+
+    wrap(patch, failover, "_see_memories", see_memories)
+
+
 @story(Outcome.DONE)
 def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> None:
     """The next plans count on the same arena, and the job blames its script."""

@@ -195,6 +195,7 @@ def _see_memories(
         else:
             rest.append(event)
     draft.set(in_memory={**draft.state.in_memory, **in_memory})
+    draft.set(is_young=draft.state.is_young and not draft.state.has_memory_checkpoint)
     return tuple(rest)
 
 

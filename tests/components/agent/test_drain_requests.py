@@ -1,0 +1,42 @@
+"""Each call of `resilient drain` has one answer, whichever leader gives it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Status, WorkerReport
+from resilient_run.agent.drain_requests import SOCKET_NAME, DrainRequests
+from resilient_run.commands.report import connect
+from tests.unit.decisions.job import CONFIG, training
+
+
+def test_a_client_gets_only_the_answer_to_its_own_command(tmp_path):
+    async def drain() -> bytes:
+        loop, requests = asyncio.get_running_loop(), asyncio.Queue()
+        server = DrainRequests(str(tmp_path), "n0", requests.put_nowait)
+        server.start(loop)
+        with connect(str(tmp_path), SOCKET_NAME, None) as client:
+            client.sendall(b"n1\n")
+            command = (await requests.get()).command
+            server.answer(ev.AnswerRelease("n1", "n0", command + 1, "an older one"))
+            server.answer(ev.AnswerRelease("n1", "n0", command, "this one"))
+            server.close(loop)
+            return client.recv(1024)
+
+    assert msgspec.json.decode(asyncio.run(drain()), type=ev.AnswerRelease).refusal == "this one"
+
+
+def test_a_new_leader_knows_the_answers_since_the_last_plan():
+    job = training(CONFIG)
+    job.report("n0", ev.ReleaseRequested("n7", "n0", 1))
+    (answer,) = job.core.answers
+    job.reports.pop()  # the rendezvous does not keep such a request
+    job.elect("n1")
+    for member in job.published.plan.members:
+        report = WorkerReport(member.worker, status=Status.RESTORED, slot=member.slot, generation=0)
+        inventory = job.inventory(member.slot.node, managed=True)
+        job.report(member.slot.node, msgspec.structs.replace(inventory, workers=(report,)))
+    assert job.core.answers == (answer,)
