@@ -681,6 +681,7 @@ class TrainCall:
             self._stop_now()
 
     def _stop_now(self) -> None:
+        self.steps.votes.wait_for_cast()  # the abort follows at once
         self.context.client.send(ev.DrainRequested(0))
         self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         self.steps.check()

@@ -39,8 +39,8 @@ can commit a step that it has made, the job returns to the newest memory checkpo
 
 A *pause* is an abort that loses no step. A rank carries it out just before its optimizer. It has
 the gradients of all ranks then, so all have committed the step before. Its own state is still
-unchanged, and no other shard can change without its vote. With DiLoCo or without an optimizer, the
-rank pauses after its commit instead.
+unchanged, and no other shard can change without its vote. Shards that do not vote agree on the
+step first (`PauseStep`). With DiLoCo or without an optimizer, the rank pauses after its commit.
 
 With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
 
@@ -70,7 +70,7 @@ from resilient.gradients.averaging import Gradients
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
-from resilient.loop.votes import Votes
+from resilient.loop.votes import PauseStep, VotePlace, Votes
 from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
@@ -206,6 +206,7 @@ class Steps:
         )
         check = functools.partial(context.check, generation_context.generation)
         self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
+        self._pause_step = PauseStep(generation_context.generation, generation_context.world_size)
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
@@ -385,6 +386,8 @@ class Steps:
                 hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
                 self._hooks.append(hook)
         self._context.client.call_at_abort(self._leave_step_early)
+        if not self.votes.in_each_step and self._generation_context.world_size > 1:
+            self._context.client.call_at_pause(self._pause_step.hear)
         self._report_restored()
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
@@ -592,7 +595,8 @@ class Steps:
             self.check()
             self.others_may_commit()
         self._notice_local_step()
-        if not self._has_prepared and not self.is_after_batches and self._pause_if_asked():
+        if not self._has_prepared and not self.is_after_batches and self._is_pause_due():
+            self._pause()
             self.check()
         self._has_prepared = True
         self.vote_for_step(optimizer)
@@ -604,15 +608,27 @@ class Steps:
         for call in self.before_optimizer:
             call(optimizer)
 
-    def _pause_if_asked(self) -> bool:
-        """Abort the generation if the agent has asked for a pause. Return whether it has."""
-        client, generation = self._context.client, self._generation_context.generation
-        if client.paused_generation != generation:
+    @property
+    def _is_asked_to_pause(self) -> bool:
+        return self._context.client.paused_generation == self._generation_context.generation
+
+    def _is_pause_due(self) -> bool:
+        """Return whether this rank pauses before its optimizer. Shards wait for each other then."""
+        may_pass = self._pause_step.try_pass(self.step)
+        if self.votes.in_each_step or self._protected.live.placement.num_shards == 1:
+            return self._is_asked_to_pause
+        if may_pass or self.step < (agreed := self._pause_step.wait_agreed(self.check)):
             return False
+        if agreed:  # with local steps, other ranks may be far behind
+            self.votes.wait_for_all(VotePlace.OPTIMIZER)
+        return True
+
+    def _pause(self) -> None:
+        """Abort the generation, as soon as no other rank needs this one for its commit."""
+        self.votes.wait_for_cast()
         if self._device.type != "cpu":  # the gradients of the other ranks may not be there yet
             torch.accelerator.synchronize(self._device)
-        client.abort(generation)
-        return True
+        self._context.client.abort(self._generation_context.generation)
 
     def _notice_local_step(self) -> None:
         """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
@@ -792,8 +808,8 @@ class Steps:
                 context.client.send(wire.Imported(*imports.report()))
         for call in self.after_commit:
             call()
-        if not self.optimizers or self.rounds is not None:  # `_prepare_step` never runs
-            self._pause_if_asked()
+        if self._is_asked_to_pause and (not self.optimizers or self.rounds is not None):
+            self._pause()  # `_prepare_step` never runs
 
     # ------------------------------------------------------------ epochs
 

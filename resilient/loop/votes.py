@@ -16,6 +16,8 @@ different parts of a mesh. The vote then keeps a rank from stepping if another o
 from __future__ import annotations
 
 import enum
+import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -28,6 +30,9 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.state.gather import group_of
 from resilient.torch_private import gloo, waits
 from resilient.torch_private.process_groups import backend_of
+
+_PAUSE_KEY = "resilient/pause"
+_PAUSE_POLL_S = 0.01
 
 
 class VotePlace(enum.IntEnum):
@@ -96,14 +101,19 @@ class Votes:
             self._compare_places()
         self._wait_for_device()
         self._enter(vote)
-        self._compare_places()
-        votes, self._cast_votes = self._cast_votes, []
-        for work in (work for its in votes for work in its.works):
-            gloo.wait(work)
+        self.wait_for_cast()
         if self._needs_confirmation:
             self._num_confirmed = nccl.num_started()
             nccl.unconfirmed.clear()
         return bool(vote.is_complete)
+
+    def wait_for_cast(self) -> None:
+        """Wait until all ranks have cast the votes that this one has cast. After a commit on GPUs,
+        no rank then needs another collective to commit the step, too."""
+        self._compare_places()
+        votes, self._cast_votes = self._cast_votes, []
+        for work in (work for vote in votes for work in vote.works):
+            gloo.wait(work)
 
     def _compare_places(self) -> None:
         """Raise ConfigError if rank 0 has cast one of the open votes at another place."""
@@ -206,3 +216,50 @@ class Votes:
         vote.works.append(backend.barrier())
         if vote.place is VotePlace.SECTION_END:
             vote.works.append(backend.allreduce(vote.is_complete, dist.ReduceOp.MIN))
+
+
+class PauseStep:
+    """Finds the step in which all ranks pause, if they do not vote before their optimizers.
+
+    The ranks do not hear of a pause at the same moment. One of them may have begun to change its
+    shard, and may need the others for this, as with ZeRO. So each rank names the first step that it
+    can still leave out, and the highest one counts. A healthy step sends no message for this.
+    """
+
+    def __init__(self, generation: int, world_size: int) -> None:
+        self._generation, self._world_size = generation, world_size
+        self._lock = threading.Lock()
+        self._first_open = 0
+        self._has_heard = False
+
+    def hear(self, generation: int) -> None:
+        """Name the step of this rank, if the pause is for its generation. This never blocks."""
+        with self._lock:
+            if generation == self._generation and not self._has_heard:
+                self._has_heard = True
+                threading.Thread(target=self._name_step, daemon=True).start()
+
+    def _name_step(self) -> None:
+        with suppress(RuntimeError, ValueError):  # the generation or its store has ended
+            group_of(None).get_group_store().append(_PAUSE_KEY, f"{self._first_open} ")
+
+    def try_pass(self, step: int) -> bool:
+        """Return whether the optimizer may make this step, because no pause is known."""
+        with self._lock:
+            if not self._has_heard:
+                self._first_open = step + 1
+            return not self._has_heard
+
+    @waits.reported
+    def wait_agreed(self, check: Callable[[], None]) -> int:
+        """Return the highest step of all ranks, or 0 if the store is gone."""
+        store = group_of(None).get_group_store()
+        while True:
+            check()
+            try:
+                steps = store.get(_PAUSE_KEY).split() if store.check([_PAUSE_KEY]) else []
+            except RuntimeError:
+                return 0
+            if len(steps) == self._world_size:
+                return max(map(int, steps))
+            time.sleep(_PAUSE_POLL_S)

@@ -519,6 +519,7 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.RESTORE: WorkerRestored,
     WaitKind.SCALE_UP: TimePassed,
     WaitKind.NEXT_TEST: NodeTested,
+    WaitKind.PAUSE: WorkerInterrupted,
     WaitKind.SAME_FAULT: WorkerFailed,
     WaitKind.LEAVE: WorkerInterrupted,
     WaitKind.LAST_SOURCE: WorkerInterrupted,

@@ -914,6 +914,7 @@ class WaitKind(Enum):
     RESTORE = "restore"  # the ranks restore the state
     SCALE_UP = "scale-up"  # standby nodes are ready, but the generation is too young to end it
     NEXT_TEST = "next test"  # the job trains, and tests its nodes without ranks from time to time
+    PAUSE = "pause"  # the ranks go on to a point at which they lose no step, within a time limit
     NEXT_START = "next start"  # the job trains, and an outage has ended workers without a rank
     SAME_FAULT = "same fault"  # in a comparison, the other ranks get the time to fail, too
     LEAVE = "leave"  # the ranks leave the aborted generation

@@ -8,7 +8,7 @@ import select
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from tests.support.clock import SAMPLE_S, Deadline
 
@@ -105,6 +105,13 @@ def wait_at_gate(is_open: Callable[[], object]) -> None:
     started_s = time.monotonic()
     while not is_open():
         time.sleep(_pause_s(started_s))
+
+
+def must_leave(job: Any) -> bool:
+    """Return whether this rank was told to pause or to abort. A gate that stays closed then would
+    make the job wait for its time limit."""
+    client = job._call.context.client
+    return bool(client.paused_generation == job.generation or client.is_aborted(job.generation))
 
 
 def is_last_step(out: Path, step: int) -> bool:

@@ -376,6 +376,7 @@ class GenerationState(Struct, frozen=True):
             they are started again.
         has_devices: its ranks train on devices of their own, such as GPUs.
         pause_reason: why its ranks were told to pause; "" if they were not.
+        pause_by_s: when it is aborted if no rank has paused.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
         debugged_until_s: until when a worker counts as being in a debugger.
         test: the newest node test.
@@ -398,6 +399,7 @@ class GenerationState(Struct, frozen=True):
     staff_s: float = inf
     has_devices: bool = False
     pause_reason: str = ""
+    pause_by_s: float = inf
     waiting: Ranks = 0
     waiting_until_s: float = -inf
     debugged_until_s: float = -inf
@@ -441,8 +443,13 @@ class RecoveryState(Struct, frozen=True):
     renewed: tuple[Worker, ...] = ()
 
 
+PAUSE_SHARE = 1 / 3
+"""The share of a grace period in which the ranks may pause. After an abort at its end, they can
+still leave before the half begins that belongs to the checkpoint."""
+
+
 class Drain(Struct, frozen=True):
-    """The request to stop the whole job.
+    """The request to stop the whole job, or one node.
 
     Attributes:
         began_s: when the leader has got the request.
@@ -452,6 +459,11 @@ class Drain(Struct, frozen=True):
     signum: int
     began_s: float
     by_s: float
+
+    @property
+    def pause_by_s(self) -> float:
+        """The time limit of the pause. After `job.stop()`, a rank has paused already."""
+        return self.began_s + (PAUSE_SHARE * (self.by_s - self.began_s) if self.signum else 0.0)
 
     @property
     def write_from_s(self) -> float:
@@ -518,6 +530,7 @@ class JobState(Durable, frozen=True):
             `--max-restarts` does not count them.
         avoided_node: the script has failed there before any training, and has got one more start
             with a standby node in its place. `--max-restarts` does not count this one either.
+        node_drains: the first request of each node to stop, if this leader has got it.
     """
 
     config: Config
@@ -537,6 +550,7 @@ class JobState(Durable, frozen=True):
     generation: GenerationState = GenerationState()
     recovery: RecoveryState = RecoveryState()
     drain: Drain | None = None
+    node_drains: Mapping[str, Drain] = {}
     ending: Ending | None = None
 
     @property

@@ -42,6 +42,7 @@ from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.journal import Record, read_journal
 from resilient_run.report.summary import Recovery, Summarizer, summarize
 from resilient_run.report.text import (
+    counted,
     duration,
     error_message,
     fault_text,
@@ -122,12 +123,7 @@ class Console:
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
         self._tell_failed_write(before, after, now_s)
         self._tell_outage(after)
-        wait = decision.wait
-        if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
-            self.say(f"waiting for {wait.text}")
-        if wait is not None and wait.kind is WaitKind.NETWORK and not self._told_network:
-            self._told_network = True  # the test is repeated every few seconds
-            self.say(f"waiting for {wait.text}")
+        self._tell_wait(before, decision, now_s)
         told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
@@ -148,6 +144,18 @@ class Console:
                 f"waiting for the end of an outage ({outage.text}). The job keeps its state in "
                 f"memory, and tries again for {left_s:.0f} s (--outage-timeout)"
             )
+
+    def _tell_wait(self, before: JobState, decision: Decision, now_s: float) -> None:
+        wait = decision.wait
+        if wait is not None and wait.kind in _FOR_NODES and not before.waits_for(wait.kind):
+            self.say(f"waiting for {wait.text}")
+        if wait is not None and wait.kind is WaitKind.NETWORK and not self._told_network:
+            self._told_network = True  # the test is repeated every few seconds
+            self.say(f"waiting for {wait.text}")
+        if wait is not None and wait.kind is WaitKind.PAUSE and not before.waits_for(wait.kind):
+            # Without an answer, a person would press Ctrl-C again, which kills everything.
+            left_s = decision.state.generation.pause_by_s - now_s
+            self.say(f"waiting up to {left_s:.0f} s for {wait.text}, so that no step is lost")
 
     def _tell_failed_write(self, before: JobState, after: JobState, now_s: float) -> None:
         """Print why the last step is not written, while a person can still do something."""
@@ -292,6 +300,10 @@ class Console:
         first = point.precautions.first_result
         purpose = ", to verify it" if first is not None and first.step == point.step else ""
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
+        if before.generation.pause_reason and (num_lost := before.generation.step - point.step) > 0:
+            self.say(
+                f"the pause has not kept the state: the job repeats {counted(num_lost, 'step')}"
+            )
 
     def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
         if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:

@@ -33,7 +33,7 @@ from torch.distributed.tensor.parallel import (
 import resilient
 from resilient.state.moving import assembly, restore, shard_checks
 from resilient.state.snapshot import local_of
-from tests.support.waiting import wait_at_gate
+from tests.support.waiting import must_leave, wait_at_gate
 
 OUT = Path(os.environ["OUT"])
 STEPS = int(os.environ.get("STEPS", "12"))
@@ -221,7 +221,7 @@ def fault(job: resilient.Job, where: str) -> None:
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
             os.kill(os.getpid(), signal.SIGTERM)
-            wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
+            wait_at_gate(lambda: must_leave(job))
             return
         if kind == "raise":
             raise OSError(f"struck {where}")

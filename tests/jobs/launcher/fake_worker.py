@@ -82,7 +82,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
                 tell(wire.CollectiveFound(""))
                 continue
             show(told=type(message).__name__, rank=start.rank)
-            if isinstance(message, wire.Abort):
+            if isinstance(message, wire.Abort | wire.Pause):
                 report(ev.WorkerInterrupted, start.generation, step)
                 return
         page.progress()

@@ -763,8 +763,8 @@ def _script_handles(state: NodeState, event: nm.ScriptHandles, now_s: float) -> 
 
 
 def _notify_script(state: NodeState, asked: StopRequest) -> _Result | None:
-    """Hold the request back if the script reacts to its signal. The leader would abort the
-    generation at once, and the script could use no collective any more."""
+    """Hold the request back if the script reacts to its signal. The leader would end the
+    generation, and the script could use no collective any more."""
     workers = tuple(_inside(state))
     if asked.signum not in state.stop.script_signums or state.stop.asked is not None or not workers:
         return None

@@ -123,6 +123,7 @@ from resilient_run.decisions.job.orders import (
     exclude,
     kill_hung,
     kill_late,
+    pause_soon,
     staff,
     terminate_all,
 )
@@ -315,6 +316,7 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
         leaving_nodes=state.leaving_nodes - {node},
         released_nodes=state.released_nodes - {node},
         release_requests=without(state.release_requests, [node]),
+        node_drains=without(state.node_drains, [node]),
     )
     inspection.forget_test(draft, node)
     if node not in state.released_nodes:
@@ -417,7 +419,7 @@ def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
 
 
 def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
-    """Exclude a slot that has failed a health check, and abort the generation if the slot has a
+    """Exclude a slot that has failed a health check, and end the generation if the slot has a
     rank."""
     if event.slot in draft.state.excluded:
         machines.note_health(draft, event.slot, is_healthy=False)
@@ -429,7 +431,9 @@ def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
     plan = draft.state.plan
     has_rank = plan is not None and plan.has_slot(event.slot)
     if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"slot {event.slot} is excluded: {event.note}")
+        # A bad device may never reach the safe point, so the pause has a time limit.
+        leave = pause_soon if draft.state.phase is Phase.RUNNING else abort
+        leave(draft, f"slot {event.slot} is excluded: {event.note}")
 
 
 def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:

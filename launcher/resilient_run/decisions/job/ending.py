@@ -335,13 +335,20 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
     if ending.outcome is Outcome.DONE and (why := why_not_done(state)):
         close(draft, Outcome.TRAIN_FUNCTION_FAILED, why, has_returned=True)
         return
-    is_given_up = state.doubts_disk or state.has_anomaly
-    is_lost = state.committed_step > _on_disk(state) and not is_given_up
     if ending.is_written:
         reason += f"; step {state.persisted_step} is on disk"
-    elif state.config.persists and is_lost and ending.outcome is Outcome.DRAINED:
-        reason += "; the newest step was not written to disk, because no process has it any more"
+    if ending.outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
+        steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
+        reached = _on_disk(state) + num_lost
+        reason += f"; {steps} lost, because no whole copy of step {reached} was left"
     close(draft, ending.outcome, reason)
+
+
+def _num_lost_steps(state: JobState) -> int:
+    """Return how far the disk is behind the last generation. Wrong steps are no loss."""
+    if state.plan is None or not state.config.persists or state.doubts_disk or state.has_anomaly:
+        return 0
+    return max(0, max(state.generation.step, state.plan.resume_point.step) - _on_disk(state))
 
 
 def _give_up(draft: DecisionDraft, step: int, problem: str) -> None:

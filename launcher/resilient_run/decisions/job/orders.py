@@ -4,14 +4,24 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from math import inf
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import SIGKILL_STATUS, Fault, FaultKind, Phase, Slot, WaitKind, Worker
+from resilient.protocol.model import (
+    SIGKILL_STATUS,
+    Fault,
+    FaultKind,
+    Phase,
+    Slot,
+    Wait,
+    WaitKind,
+    Worker,
+)
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import count_deaths
 from resilient_run.decisions.members.standby import slots_of
-from resilient_run.decisions.state import JobState
+from resilient_run.decisions.state import PAUSE_SHARE, JobState
 
 MAX_SPARE_DEATHS = 3
 _OWN_FAULTS = (FaultKind.RAISED, FaultKind.DEVICE, FaultKind.DIED, FaultKind.COLLECTIVE)
@@ -39,21 +49,34 @@ def abort(draft: DecisionDraft, reason: str) -> None:
     draft.why(reason)
 
 
-def pause(draft: DecisionDraft, reason: str) -> None:
-    """End a healthy generation without losing a step, however long this takes.
+def pause(draft: DecisionDraft, reason: str, by_s: float = inf) -> None:
+    """End a healthy generation without losing a step. Every planned event does so.
 
     An abort can come when only some shards have made a step, or when all ranks have changed their
     state and none has committed it. Only the ranks know a safe point (loop/steps.py). The job
     keeps running until the first of them has left there, and then aborts the others.
+
+    Args:
+        by_s: when to abort the generation after all. Of several calls, the earliest time counts.
     """
     state = draft.state
     assert state.plan is not None
-    if not state.committed_step:  # a script without steps has no such point
+    by_s = min(by_s, state.generation.pause_by_s)
+    # A script without steps has no safe point.
+    if not state.committed_step or not draft.inside() or draft.now_s >= by_s:
         abort(draft, reason)
-    elif not state.generation.pause_reason:
+        return
+    if not state.generation.pause_reason:
         draft.set_generation(pause_reason=reason)
         draft.do(ev.PauseGeneration(state.plan.generation, tuple(state.workers_of(draft.inside()))))
         draft.why(reason)
+    draft.set_generation(pause_by_s=by_s)
+    draft.set(wait=Wait(WaitKind.PAUSE, "the ranks to pause", by_s) if by_s < inf else None)
+
+
+def pause_soon(draft: DecisionDraft, reason: str) -> None:
+    """Pause with the time limit of a signal that comes now."""
+    pause(draft, reason, draft.now_s + PAUSE_SHARE * draft.state.config.grace_s)
 
 
 def _compares_ranks(state: JobState) -> bool:

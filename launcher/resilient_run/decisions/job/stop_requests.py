@@ -7,8 +7,7 @@ A scheduler that stops a job signals all nodes, and their requests come one afte
 first ones look like single nodes that leave. No state is lost in this case, because a node leaves
 in three steps:
 
-1. When the job trains, the generation is aborted, or paused for `resilient drain`. From now on, the
-   node is *leaving*.
+1. When the job trains, the generation is paused. From now on, the node is *leaving*.
 2. The next plan gives it no rank. If only its workers have a shard, they are donors.
 3. It is *released* when no rank needs its state any more.
 
@@ -29,7 +28,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Phase, Plan
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.job.ending import cut_short, end
-from resilient_run.decisions.job.orders import terminate_all, wait_for_killed
+from resilient_run.decisions.job.orders import pause, pause_soon, terminate_all, wait_for_killed
 from resilient_run.decisions.job.script import stop_script
 from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import too_few
@@ -46,6 +45,8 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
     drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
     if node in state.release_requests:  # after a signal, the node cannot stay
         draft.set(release_requests=without(state.release_requests, [node]))
+    if node in state.nodes:
+        draft.set(node_drains={node: drain, **state.node_drains})
     if event.force:
         _kill_everything(draft, drain)
     elif node in state.drain_requested_nodes or state.drain is not None:
@@ -59,6 +60,34 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
         draft.why(f"node {node} was asked to leave; every rank has finished")
     else:
         _stop_job(draft, drain)
+
+
+def pause_for_signals(draft: DecisionDraft) -> bool:
+    """Pause a running job if a grace period has begun, for the job or for a node with ranks. Return
+    whether one has."""
+    state = draft.state
+    assert state.plan is not None
+    if state.drain is not None:
+        pause(draft, state.drain.reason, state.drain.pause_by_s)
+        return True
+    signalled = (state.drain_requested_nodes & state.plan.nodes) - state.release_requests.keys()
+    if known := signalled & state.node_drains.keys():
+        by_s = min(state.node_drains[node].pause_by_s for node in known)
+        pause(draft, begin_hand_over(draft), by_s)
+    elif signalled:
+        pause_soon(draft, begin_hand_over(draft))
+    return bool(signalled)
+
+
+def begin_hand_over(draft: DecisionDraft) -> str:
+    """Mark the nodes with ranks as leaving that were asked to. Return the reason for a pause, or ""
+    if there is no such node."""
+    state = draft.state
+    assert state.plan is not None
+    if not (asked := sorted(state.drain_requested_nodes & state.plan.nodes)):
+        return ""
+    draft.set(leaving_nodes=state.leaving_nodes.union(asked))
+    return f"node {', '.join(asked)} hands over its ranks"
 
 
 def handle_command(draft: DecisionDraft, event: ev.ReleaseRequested) -> None:

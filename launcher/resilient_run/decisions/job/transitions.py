@@ -42,6 +42,7 @@ from resilient_run.decisions.job import (
     script,
     slow_remedies,
     spikes,
+    stop_requests,
 )
 from resilient_run.decisions.job.orders import (
     abort,
@@ -340,21 +341,14 @@ def _advance_running(draft: DecisionDraft) -> None:
     used."""
     assert draft.state.plan is not None
     hand_overs.note_restored(draft)
+    # A script that returns because of a signal has not finished its training.
+    if stop_requests.pause_for_signals(draft):
+        return
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
-    if draft.state.drain is not None:
-        abort(draft, draft.state.drain.reason)
-        return
-    if asked := sorted(draft.state.drain_requested_nodes & draft.state.plan.nodes):
-        draft.set(leaving_nodes=draft.state.leaving_nodes.union(asked))
-        # After a signal, the node has only its grace period.
-        has_time = draft.state.release_requests.keys() >= set(asked)
-        (pause if has_time else abort)(draft, f"node {', '.join(asked)} hands over its ranks")
-    if draft.state.phase is not Phase.RUNNING:
-        return
-    if draft.state.generation.pause_reason:
-        draft.set(wait=None)
+    if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:
+        pause(draft, reason)
         return
     for_test = inspection.watch_standby(draft)
     due_s = None if inspection.is_testing_newcomers(draft.state) else scale_up_due_s(draft.state)

@@ -165,7 +165,7 @@ def test_asked_to_stop_drains(launch: Launcher) -> None:
     run.signal(signal.SIGTERM)
     assert run.wait() == 75, run.stderr
     told = [line["told"] for line in lines(run, "told")]
-    assert told.count("Abort") == 2
+    assert told.count("Pause") == 2
     assert told.count("Persist") == 1
     assert told.count("EndScript") == 2
     exited = {tuple(r["event"]["worker"]): r["event"]["status"] for r in run.events("WorkerExited")}

@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from tests.support.waiting import wait_at_gate
+from tests.support.waiting import must_leave, wait_at_gate
 
 WIDTH, BATCH_SIZE, NUM_STEPS = 8, 4, 16
 
@@ -40,7 +40,7 @@ def hold(job: resilient.Job) -> None:
         path.write_text(f"{os.environ['NODE']} {os.getpid()}")
         path.rename(ARGS.out / f"held-{job.generation}-{job.rank}")
         crash = ARGS.out / f"crash-{job.generation}-{job.rank}"
-        wait_at_gate(lambda: crash.exists() or job._call.context.client.is_aborted(job.generation))
+        wait_at_gate(lambda: crash.exists() or must_leave(job))
         if crash.exists():
             os.abort()
 

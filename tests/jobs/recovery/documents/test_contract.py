@@ -113,7 +113,7 @@ def test_a_stop_after_the_batches_and_a_start_from_disk(launch, launcher, tmp_pa
         "num_ranks": 2,
     }
     directory = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
-    first = launch(directory, **job)
+    first = launch(directory, "--shutdown-timeout=9", **job)  # the evaluation outlasts the pause
     first.wait_until((tmp_path / place).exists, "the code after the batches")
     first.signal(signal.SIGTERM)
     assert first.wait().code != 0

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import resilient
-from tests.support.waiting import wait_at_gate
+from tests.support.waiting import must_leave, wait_at_gate
 
 INNER_STEPS, BATCH_SIZE, NUM_EPOCHS, NUM_SAMPLES = 4, 5, 2, 200
 """On four ranks, an epoch has two whole rounds and a short one."""
@@ -155,7 +155,7 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
                 job.stop()
             if (epoch, index) == (1, 6) and args.stop == "signal":
                 (args.out / "waits").touch()
-                wait_at_gate(lambda: job._call.context.client.is_aborted(0))
+                wait_at_gate(lambda: must_leave(job))
         if [job.rank, epoch, -1] == kill:
             os.kill(os.getpid(), signal.SIGKILL)
     torch.save([its.detach().cpu() for its in net.parameters()], args.out / f"final-{job.rank}.pt")

@@ -132,9 +132,9 @@ def test_the_outer_momentum_does_not_move_a_frozen_parameter(launch):
     assert torch.equal(final_state(run.out)[0], torch.load(run.out / "middle-0.pt"))
 
 
-@pytest.mark.parametrize(("cause", "step"), [gpu_sample("signal", 4), slow("call", 5)])
+@pytest.mark.parametrize(("cause", "step"), [gpu_sample("signal", 5), slow("call", 5)])
 def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step):
-    """A signal drops the round, and job.stop() finishes it. One group can save its whole state."""
+    """Both a signal and job.stop() finish the round. One group can save its whole state."""
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     job = launch(option, script=SCRIPT, arguments=("--stop", cause), num_ranks=4)
     if cause == "signal":

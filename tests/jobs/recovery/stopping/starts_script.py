@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import resilient
 from resilient.torch_private.tensors import local_tensor
 from tests.jobs.recovery.stopping import stops
-from tests.support.waiting import wait_at_gate
+from tests.support.waiting import must_leave, wait_at_gate
 
 TASK_EVERY = 5
 
@@ -152,6 +152,8 @@ def main(job: resilient.Job, bytes_before: int) -> None:
                 its.step()
         if settings.stop_in_evaluation:
             os.kill(os.getpid(), signal.SIGTERM)
+            wait_at_gate(lambda: must_leave(job))
+            job._call.context.client.abort(job.generation)  # as if the time for the pause were over
             wait_at_gate(lambda: False)
         its.evaluate()
     torch.save(its.state(), ARGS.out / f"final-{job.rank}.pt")

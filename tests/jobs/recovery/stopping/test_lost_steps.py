@@ -1,0 +1,60 @@
+"""Which step is left after a stop, and after the death of the zygote.
+
+Equal bits at the end would hide a loss, so these tests compare the steps.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.harness import Launch, Run, assert_same_state
+
+pytestmark = pytest.mark.cpu_only
+SCRIPT = Path(__file__).with_name("zero_script.py")
+
+
+@pytest.fixture
+def start(launch, tmp_path):
+    """Return a function that starts the script with the checkpoint directory of this test."""
+
+    def start(arguments: str, *options: str) -> Launch:
+        disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=1000"
+        options = (*disk, "--memory-checkpoint-every=10", *options)
+        job = launch(*options, script=SCRIPT, arguments=tuple(arguments.split()), num_ranks=2)
+        (job.out / "agent").symlink_to(str(job.process.pid))
+        return job
+
+    return start
+
+
+def step_on_disk(run: Run) -> int:
+    return max(int(path.name.removeprefix("step-")) for path in run.out.parent.glob("disk/step-*"))
+
+
+def assert_stops(start, place: str, step: int, expected: int) -> None:
+    run = start(f"--stop={place} --step={step}", "--shutdown-timeout=3600", "--spares=0").wait()
+    assert (run.code, step_on_disk(run)) == (75, expected), run.text()
+    assert " lost" not in run.stderr and "does not run again" not in run.stderr, run.text()
+
+
+def test_a_stop_completes_the_step_that_one_shard_has_begun(start):
+    assert_stops(start, "unheard", 4, expected=5)
+
+
+@pytest.mark.slow
+def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
+    assert_stops(start, "batch", 4, expected=4)
+    assert_stops(start, "backward", 8, expected=8)
+    assert_stops(start, "optimizer", 13, expected=14)
+    assert_stops(start, "after-step", 18, expected=19)
+    assert_stops(start, "section", 24, expected=24)
+    assert_stops(start, "epoch", 30, expected=30)
+    assert_same_state(start("").wait(), unbroken(script=SCRIPT, num_ranks=2))
+
+
+@pytest.mark.slow
+def test_a_stop_whose_time_runs_out_says_how_many_steps_it_loses(start):
+    run = start("--stop=stuck --step=18", "--shutdown-timeout=12").wait()
+    assert run.code == 75 and f"{18 - step_on_disk(run)} steps are lost" in run.stderr, run.text()

@@ -1,0 +1,83 @@
+"""Trains with ZeRO, whose optimizer has a collective, and stops its job at a place of a step.
+
+`--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait at this
+place until they have heard of it. At the place "unheard", only rank 0 does so before its optimizer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import torch
+import torch.distributed as dist
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader, DistributedSampler
+
+import resilient
+from tests.support.waiting import must_leave, wait_at_gate
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--stop", default="")
+parser.add_argument("--step", type=int, default=-1)
+parser.add_argument("--gates", type=int, nargs="*", default=[], help="a step for each generation")
+ARGS = parser.parse_args()
+DATA = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
+
+
+def wait_for_both(name: str) -> None:
+    (ARGS.out / f"{name}-{dist.get_rank()}").touch()
+    wait_at_gate(lambda: len(list(ARGS.out.glob(f"{name}-*"))) == 2)
+
+
+def reach(job: resilient.Job, *places: str) -> None:
+    if ARGS.stop not in places or job.step != ARGS.step:
+        return
+    wait_for_both("there")
+    if job.rank == 0:
+        wait_at_gate((ARGS.out / "agent").is_symlink)
+        agent = psutil.Process(int(os.readlink(ARGS.out / "agent")))
+        for process in (*agent.children(recursive=True), agent):
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(signal.SIGTERM)
+    wait_at_gate(lambda: must_leave(job))
+    if ARGS.stop == "stuck":
+        wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
+    wait_for_both("heard")
+
+
+@resilient.train
+def main(job: resilient.Job) -> None:
+    torch.manual_seed(0)
+    model = DDP(torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4))))
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+    inside = "optimizer", "stuck", *["unheard"] * job.rank
+    optimizer.optim.register_step_post_hook(lambda *_: reach(job, *inside))
+    loader = job.loader(DataLoader(DATA, 2, sampler=DistributedSampler(DATA), num_workers=1))
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(2):
+        for x in loader:
+            if ARGS.gates[job.generation :][:1] == [job.step]:
+                (ARGS.out / f"waits-{job.generation}-{job.rank}").touch()
+                wait_at_gate(lambda: False)
+            reach(job, "batch")
+            model(x).square().mean().backward()
+            reach(job, "backward", *["unheard"] * (1 - job.rank))
+            optimizer.step()
+            reach(job, "after-step")
+            dist.barrier()
+            optimizer.zero_grad()
+            if ARGS.stop == "section":
+                with job.section("evaluation"):
+                    reach(job, "section")
+        reach(job, "epoch")
+    torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
+
+
+main()
