@@ -812,6 +812,20 @@ def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
     return False
 
 
+@mistake((stop_requests, "pause"), seed=6, **_DISK)
+def aborts_at_a_signal(
+    right: Callable[..., None], draft: DecisionDraft, reason: str, by_s: float
+) -> None:
+    """A signal interrupts the ranks wherever they are."""
+    right(draft, reason, draft.now_s)
+
+
+@mistake((ending, "_num_lost_steps"), seed=6, memory_steps=4, **_DISK)
+def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
+    """A stop that has only written a memory checkpoint does not say what it has lost."""
+    return 0
+
+
 @mistake((node, "_has_unsaved_step"), seed=6, **_DISK)
 def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: NodeState) -> bool:
     """A node that stops without a leader claims that its newest step is on disk."""

@@ -41,6 +41,7 @@ from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
+from tests.simulation.checks.pause_checks import PauseChecks
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ class Checks:
         self.outcome_checks = OutcomeChecks(cluster, self)
         self.node_checks = NodeChecks(cluster, self)
         self.disk_checks = DiskChecks(cluster, self)
+        self.pause_checks = PauseChecks(self)
         self.machine_checks = MachineChecks(cluster, self)
         self.anomaly_checks = AnomalyChecks(cluster, self)
         self._excluded: frozenset[Slot] = frozenset()
@@ -517,6 +519,7 @@ class Checks:
             state = inner.state
             self._note_decision(decision.state.term, inner)
             self.anomaly_checks.on_decision(decision.state.term, cause, inner)
+            self.pause_checks.on_decision(decision.state.term, cause, inner, now_s)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, ev.WorkerSlow):
                 lags = self.cluster.processes[cause.worker].lags

@@ -65,6 +65,7 @@ class DiskChecks:
         self._found_damaged: set[int] = set()
         self._unread: set[int] = set()  # checkpoints that the storage has failed to deliver
         self._witnesses: set[tuple[str, int]] = set()  # the incarnations that have reported a step
+        self._paused: dict[int, int] = {}  # the step at which a generation has paused
         self._scanned_s = inf  # the last look at the disk since the last plan
 
     # ------------------------------------------------------------ what happens
@@ -72,6 +73,9 @@ class DiskChecks:
     def on_step(self, model: GenerationModel) -> None:
         if not self.has_had_copy and self.cluster.settings.memory_steps:
             self.has_had_copy = all(process.agent.memory for process in model.ranks.values())
+
+    def on_pause(self, generation: int, step: int) -> None:
+        self._paused[generation] = step
 
     def on_scan(self) -> None:
         self._scanned_s = self.cluster.timeline.now_s
@@ -158,7 +162,7 @@ class DiskChecks:
         if outcome in (Outcome.DONE, Outcome.DRAINED):
             step, on_disk = self._newest_held(state), disk.newest(its.damaged) or 0
             text = f"{outcome.value}, but memory has step {step}, and the disk has {on_disk}"
-            return ("saved", text) if step > on_disk else None
+            return ("saved", text) if step > on_disk else self._untold_loss(state, on_disk)
         if outcome is Outcome.NOT_SAVED and not self._has_tried_enough(its, state, clock_s):
             return "last write", "the job gives up, although it has time for another attempt"
         if outcome is Outcome.UNREADABLE and its.scanner is None and disk.num_failures < 2:
@@ -172,11 +176,21 @@ class DiskChecks:
                 return "legitimate end", f"no checkpoint can be used, but the disk has {intact}"
         return None
 
+    def _untold_loss(self, state: JobState, on_disk: int) -> tuple[str, str] | None:
+        """Complain if the disk lacks a reported step of the last generation, without a word."""
+        assert state.ending is not None
+        num_lost = state.generation.step - on_disk
+        is_given_up = state.has_anomaly or state.doubts_disk
+        if num_lost <= 0 or is_given_up or " lost, because" in state.ending.reason:
+            return None
+        return "saved", f"the job does not say that it has lost {num_lost} steps"
+
     def _newest_held(self, state: JobState) -> int:
         """Return the newest step that must be on disk.
 
-        A node that the leader does not reach may have committed one step more than any other rank
-        knows of, and may have completed a memory checkpoint that it could not report.
+        A node that the leader does not reach may have completed a memory checkpoint that it could
+        not report. If a fault has ended the generation, it may also have committed one step more
+        than any other rank knows of. After a pause, it has not.
         """
         heard, every = [], []
         for host in self.cluster.hosts:
@@ -187,7 +201,9 @@ class DiskChecks:
             every += copies
             if agent.name in state.nodes and self._is_heard(agent):
                 heard += copies + agent.reported_memory
-        return max(self._newest(heard), self._newest(every) - 1)
+        step = self._newest(every)
+        has_paused = state.plan is not None and self._paused.get(state.plan.generation) == step
+        return max(self._newest(heard), step - (not has_paused))
 
     def _is_heard(self, agent: SimulatedAgent) -> bool:
         """Return whether the store has all that this agent has reported."""

@@ -398,6 +398,7 @@ class GenerationModel:
         """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
         asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
         for process in asked:
+            self.cluster.checks.disk_checks.on_pause(self.generation, process.step)
             process.abort(self.generation)
         return bool(asked)
 

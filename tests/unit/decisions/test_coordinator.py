@@ -264,4 +264,4 @@ def test_a_stopped_job_says_that_its_last_step_is_lost() -> None:
         scenario.line(line)
     assert "not written" not in scenario.state.ending.reason
     scenario.line("exited w1 -9")
-    assert "the newest step was not written to disk" in scenario.state.ending.reason
+    assert "40 steps are lost" in scenario.state.ending.reason

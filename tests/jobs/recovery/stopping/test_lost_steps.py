@@ -36,7 +36,7 @@ def step_on_disk(run: Run) -> int:
 def assert_stops(start, place: str, step: int, expected: int) -> None:
     run = start(f"--stop={place} --step={step}", "--shutdown-timeout=3600", "--spares=0").wait()
     assert (run.code, step_on_disk(run)) == (75, expected), run.text()
-    assert " lost" not in run.stderr and "does not run again" not in run.stderr, run.text()
+    assert "lost, because" not in run.stderr and "does not run again" not in run.stderr, run.text()
 
 
 def test_a_stop_completes_the_step_that_one_shard_has_begun(start):

@@ -1,7 +1,8 @@
 """Trains with ZeRO, whose optimizer has a collective, and stops its job at a place of a step.
 
-`--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait at this
-place until they have heard of it. At the place "unheard", only rank 0 does so before its optimizer.
+`--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait
+there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 in
+its optimizer.
 """
 
 from __future__ import annotations

@@ -1,0 +1,41 @@
+"""The checks of planned events: a signal, a command or a health check first pauses the training."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Phase, WaitKind
+from resilient_run.decisions.state import Decision, JobState
+
+if TYPE_CHECKING:
+    from tests.simulation.checks.checkers import Checks
+
+PLANNED = (ev.DrainRequested, ev.ReleaseRequested, ev.HealthCheckFailed)
+MIN_SHARE = 0.16
+"""The ranks get this share of the grace period, even after the script has had half of it."""
+
+
+class PauseChecks:
+    """The checks of the pauses of one job."""
+
+    def __init__(self, checks: Checks) -> None:
+        self.checks = checks
+        # By term: the last state, and when the leader first had a reason to pause.
+        self._states: dict[int, JobState] = {}
+        self._asked_s: dict[int, float] = {}
+
+    def on_decision(self, term: int, event: ev.Event, decision: Decision, clock_s: float) -> None:
+        before, self._states[term] = self._states.get(term), decision.state
+        kinds = set(map(type, decision.effects))
+        if isinstance(event, PLANNED) or ev.PauseGeneration in kinds:
+            self._asked_s.setdefault(term, clock_s)
+        if before is None or before.phase is not Phase.RUNNING or not before.committed_step:
+            return
+        is_timeout = isinstance(event, ev.TimePassed) and before.waits_for(WaitKind.PAUSE)
+        if ev.AbortGeneration in kinds and (is_timeout or isinstance(event, PLANNED)):
+            waited_s = clock_s - self._asked_s.get(term, inf)
+            is_due = waited_s >= MIN_SHARE * before.config.grace_s
+            text = f"the ranks are aborted after {waited_s:.1f} s, although no fault has come"
+            self.checks.ensure(is_due, "a planned event pauses", text)
