@@ -46,7 +46,8 @@ def abort(draft: DecisionDraft, reason: str) -> None:
         draft.do(ev.AbortGeneration(plan.generation, workers, reason))
     draft.enter(Phase.STOPPING)
     draft.wait(WaitKind.LEAVE, f"the ranks to leave generation {plan.generation}", timeout_s)
-    draft.why(reason)
+    if inside or state.drain is None or reason != state.drain.reason:  # else the end says it
+        draft.why(reason)
 
 
 def pause(draft: DecisionDraft, reason: str, by_s: float = inf) -> None:
