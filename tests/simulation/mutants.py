@@ -812,7 +812,7 @@ def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
     return False
 
 
-@mistake((stop_requests, "pause"), seed=6, **_DISK)
+@mistake((stop_requests, "pause"), seed=7, **_DISK)
 def aborts_at_a_signal(
     right: Callable[..., None], draft: DecisionDraft, reason: str, by_s: float
 ) -> None:
@@ -820,7 +820,7 @@ def aborts_at_a_signal(
     right(draft, reason, draft.now_s)
 
 
-@mistake((ending, "_num_lost_steps"), seed=6, memory_steps=4, **_DISK)
+@mistake((ending, "_num_lost_steps"), seed=34, memory_steps=4, **_DISK)
 def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
     """A stop that has only written a memory checkpoint does not say what it has lost."""
     return 0
