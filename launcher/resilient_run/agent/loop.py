@@ -193,6 +193,7 @@ class Agent:
         self._advancing = False
         self._was_tested_as_standby = False  # in the newest node test, while other nodes trained
         self._wake: asyncio.TimerHandle | None = None
+        self._import_watch: asyncio.Task[None] | None = None
         self._logged: set[str] = set()
         self._expects_train_function = _expects_train_function(options)
         self._start_s = time.monotonic()
@@ -297,16 +298,23 @@ class Agent:
             await asyncio.wait([*futures, self._done], return_when=asyncio.FIRST_COMPLETED)
 
     async def _wait_for_imports(self, is_warm: asyncio.Future[None]) -> None:
-        """Wait until the zygote can fork workers. End this node if the zygote is stuck."""
-        modules = ", ".join(("torch", *self.options.launch.preload))
-        timeout_s = self.options.config.start_s
-        is_stuck = self.loop.create_task(wait_until_stuck(self.zygote.pid, timeout_s))
-        try:
-            await self._wait_for(f"{ZYGOTE} to import {modules}", is_warm, is_stuck)
-            if is_stuck.done() and not is_warm.done():
-                self._lose_zygote(f"{ZYGOTE} should import {modules}, but {is_stuck.result()}")
-        finally:
-            is_stuck.cancel()
+        """Wait until the zygote can fork workers."""
+        self._watch_imports(is_warm)
+        await self._wait_for(f"{ZYGOTE} to import {self._preloaded}", is_warm)
+
+    @property
+    def _preloaded(self) -> str:
+        return ", ".join(("torch", *self.options.launch.preload))
+
+    def _watch_imports(self, is_warm: asyncio.Future[None]) -> None:
+        """Give up the zygote if it gets stuck in its imports."""
+
+        async def watch() -> None:
+            how = await wait_until_stuck(self.zygote.pid, self.options.config.start_s)
+            self._lose_zygote(f"{ZYGOTE} should import {self._preloaded}, but {how}")
+
+        task = self._import_watch = self.loop.create_task(watch())
+        is_warm.add_done_callback(lambda _: task.cancel())
 
     async def _probe_gpu_memory(self, is_fit: asyncio.Task[None]) -> None:
         await asyncio.wait([is_fit])  # a long check may need the GPUs for itself
@@ -413,9 +421,16 @@ class Agent:
             self._done.set_exception(error)
 
     def _lose_zygote(self, reason: str = LOST_ZYGOTE) -> None:
-        """End this node. Without the zygote, its workers end, and no others can be started."""
-        self._give_up(reason)
+        """Replace the zygote, whose workers end with it. End this node if that is not possible."""
         self.pool.kill_without_zygote()
+        if self._import_watch is not None:
+            self._import_watch.cancel()
+        if (is_warm := self.pool.replace_zygote()) is None:
+            self._give_up(reason)
+            return
+        self.console.say(f"{reason}. A new one takes its place, and the node keeps its memory")
+        init_reaper.reap_if_first(self.loop, self.zygote.pid)
+        self._watch_imports(is_warm)
 
     def _give_up(self, reason: str) -> None:
         """End this node before all events and effects that wait, and record the end of its workers
@@ -470,8 +485,6 @@ class Agent:
                     self._decide(self._events.popleft())
                 else:
                     return
-        except ConnectionError:
-            self._lose_zygote()
         except (ConfigError, OSError) as error:
             self._end_with(error)
         finally:

@@ -81,9 +81,6 @@ class NodeTests:
         Args:
             unfit: the slots that have failed a health check.
             of_script: the variables for the network that the script has set.
-
-        Raises:
-            ConnectionError: the zygote has ended.
         """
         self.close()
         options, loop = self._options, asyncio.get_running_loop()
@@ -96,8 +93,6 @@ class NodeTests:
         part = messages.part_of(order, options.node, slots, without_device, time.monotonic())
         try:
             channel = self._zygote.fork_node_test(self._log, messages.encode(part))
-        except ConnectionError:
-            raise
         except OSError as error:
             self._see(ev.NodeTested(options.node, order.number, NodeResult(note=str(error))))
             return
@@ -125,8 +120,7 @@ class NodeTests:
         if test is not None:
             test.timer.cancel()
             asyncio.get_running_loop().remove_reader(test.channel)
-            with suppress(ConnectionError):  # the test has ended with the zygote
-                self._zygote.send(zg.KillNodeTest())
+            self._zygote.send(zg.KillNodeTest())
             test.channel.close()
 
     def _receive(self, test: _RunningTest) -> None:

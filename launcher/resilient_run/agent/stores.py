@@ -155,12 +155,11 @@ class _Store:
             return
         if problem:
             self._end_process()
-        with suppress(ConnectionError):  # the agent itself notices that the zygote is lost
-            if self._channel is None:
-                self._channel = self._zygote.fork_store(self._listening.fileno(), self._max_bytes)
-                self._channel.setblocking(False)
-            if problem:
-                self._tell(f"{problem}. An empty store takes its place")
+        if self._channel is None:
+            self._channel = self._zygote.fork_store(self._listening.fileno(), self._max_bytes)
+            self._channel.setblocking(False)
+        if problem:
+            self._tell(f"{problem}. An empty store takes its place")
 
     def _read_channel(self) -> str:
         """Take in the messages of the process. Return why it has ended, or ""."""

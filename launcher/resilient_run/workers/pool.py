@@ -19,7 +19,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from msgspec.structs import replace
@@ -68,6 +68,8 @@ IMPORT_DELAY_S = 1.0
 """Seconds from the first step until the zygote imports the modules of the script. The imports take
 processor time."""
 ZYGOTE_TIMEOUT_S = 10.0  # If the zygote needs longer to fork or reap a worker, it counts as lost.
+MAX_NEW_ZYGOTES = 2
+"""The agent replaces so many zygotes without a step in between."""
 SWEEP_DELAY_S = 1.0
 """Seconds from the end of a worker until its temporary files are removed."""
 FAILURES_TO_NAME = 5
@@ -157,6 +159,8 @@ class WorkerPool:
         self.rehearsals = Rehearsals(options, say)
         self._stepped_generation = self._aborted_generation = -1
         self._has_zygote = True
+        self._num_new_zygotes = 0  # since the last step
+        self._dying: set[Worker] = set()  # their parent is dead, so nobody reports their end
         self._is_closed = False
         self._all_gone: asyncio.Future[None] | None = None
         self._num_oom_kills = num_oom_kills()
@@ -181,15 +185,17 @@ class WorkerPool:
         """Start to watch the zygote and the workers. The future is done when workers can be
         forked."""
         self.loop = loop
-        self.is_warm = loop.create_future()
-        loop.add_reader(self.zygote.socket, self._on_zygote)
         loop.call_later(POLL_S, self._poll)
+        return self._watch_zygote()
+
+    def _watch_zygote(self) -> asyncio.Future[None]:
+        self.is_warm = self.loop.create_future()
+        self.loop.add_reader(self.zygote.socket, self._on_zygote)
         return self.is_warm
 
     def close(self) -> None:
-        """Stop watching the zygote and the workers."""
+        """Stop watching the workers. The writer process may still need the zygote."""
         self._is_closed = True
-        self.loop.remove_reader(self.zygote.socket)
         self.peer_pages.close()
 
     async def wait_all_gone(self, timeout_s: float) -> bool:
@@ -197,11 +203,8 @@ class WorkerPool:
         for timer, _ in self._delayed_spares.values():
             timer.cancel()
         self._delayed_spares.clear()
-        try:
-            for worker in sorted(self.processes):
-                self._kill(ev.KillWorker(worker, "this node leaves"))
-        except ConnectionError:
-            return True  # the workers have died with the zygote
+        for worker in sorted(self.processes):
+            self._kill(ev.KillWorker(worker, "this node leaves"))
         if not self._has_zygote:
             # The workers were killed, but without the zygote, nobody reports their end.
             return False
@@ -220,6 +223,53 @@ class WorkerPool:
         for process in self.processes.values():
             process.kill_group()
         self._has_zygote = False
+        self.loop.remove_reader(self.zygote.socket)
+        while self._zygote_timers:
+            self._zygote_timers.popitem()[1].cancel()
+
+    def replace_zygote(self) -> asyncio.Future[None] | None:
+        """Start a new zygote after `kill_without_zygote`, so that the node keeps its memory.
+
+        Returns:
+            The same as `open`. None: the script has no state here, or zygotes do not last.
+        """
+        if not self.managed or self._num_new_zygotes >= MAX_NEW_ZYGOTES:
+            return None
+        try:
+            self.zygote.start_again(self.options.launch)
+        except OSError as error:
+            self._say(f"no new zygote can be started: {error}")
+            return None
+        self._has_zygote = True
+        self._num_new_zygotes += 1
+        self.zygote.send(zg.AlwaysKillGroup())
+        self._note_dying(self.processes)
+        return self._watch_zygote()
+
+    def _note_dying(self, workers: Iterable[Worker]) -> None:
+        if not self._dying:
+            by_s = time.monotonic() + self.options.config.kill_timeout_s
+            self.loop.call_soon(self._report_dying, by_s)
+        self._dying.update(workers)
+
+    def _report_dying(self, by_s: float) -> None:
+        """Report the ends of the workers whose parent has died, together if possible.
+
+        Only then does the first report show all their arenas. The spares come first, or the job
+        would give them ranks.
+        """
+        ended = [worker for worker in sorted(self._dying) if not self.processes[worker].is_running]
+        if len(ended) == len(self._dying) or time.monotonic() >= by_s:
+            self._dying.difference_update(ended)
+            for worker in sorted(ended, key=self._is_member):
+                self._on_exited(worker.number, -signal.SIGKILL, "")
+        if self._dying:
+            self.loop.call_later(POLL_S, self._report_dying, by_s)
+
+    def _expect_reply(self, worker: Worker) -> None:
+        """Limit the time for a reply about this worker, unless the zygote still imports."""
+        if self.is_warm is not None and self.is_warm.done() and worker not in self._dying:
+            self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
 
     def ends(self, note: str) -> list[ev.WorkerExited]:
         """Return an exit event for each living worker.
@@ -232,16 +282,12 @@ class WorkerPool:
     # ------------------------------------------------------------ effects
 
     def carry_out(self, effect: ev.Effect) -> None:
-        """Carry out an effect, except StartWorker.
-
-        Raises:
-            ConnectionError: the zygote has ended.
-        """
+        """Carry out an effect, except StartWorker."""
         self._handlers[type(effect)](effect)
 
     def start_worker(self, effect: ev.StartWorker, plan: Plan | None) -> None:
         """Start a worker with the rank that its slot has in the plan, or a spare after
-        SPARE_DELAY_S. Raises the same error as `carry_out`."""
+        SPARE_DELAY_S."""
         self.restart_count = max(self.restart_count, effect.restart_count)
         if effect.slot is None:
             timer = self.loop.call_later(SPARE_DELAY_S, self._launch_spare, effect)
@@ -251,16 +297,11 @@ class WorkerPool:
 
     def _launch_spare(self, effect: ev.StartWorker) -> None:
         if self._delayed_spares.pop(effect.worker, None) is not None and not self._is_closed:
-            try:
-                self._launch(effect, None)
-            except ConnectionError:
-                self._lost()
+            self._launch(effect, None)
 
     def _launch(self, effect: ev.StartWorker, plan: Plan | None) -> None:
         try:
             self._fork(effect, plan)
-        except ConnectionError:
-            raise
         except OSError as error:
             # Report this like a fork that has failed: the job may be able to continue without this
             # worker.
@@ -288,7 +329,7 @@ class WorkerPool:
         self.processes[worker] = process
         self.worker_logs[worker] = logs
         self.loop.add_reader(process.socket, self._on_worker, process)
-        self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+        self._expect_reply(worker)
         if plan is not None and not self.managed:
             self.plan = plan
             workers = [member.worker for member in self._local_members(plan)]
@@ -524,6 +565,8 @@ class WorkerPool:
                     self._on_imports_done(reply)
                 elif isinstance(reply, zg.Forked):
                     self._on_forked(reply, fds[0])
+                elif self.processes[worker := Worker(self.options.node, reply.number)].is_running:
+                    self._note_dying([worker])  # the successor of the zygote has died
                 else:
                     self._on_exited(reply.number, reply.status, reply.note)
         except ConnectionError:
@@ -532,16 +575,21 @@ class WorkerPool:
             self._fail(error)
 
     def _on_imports_done(self, reply: zg.ImportsDone) -> None:
-        if reply.error:
+        if reply.error and self.managed:
+            self._say(reply.error)  # this zygote ends, and is lost like the one before
+        elif reply.error:
             self._fail(ConfigError(reply.error))
         elif self.is_warm is not None and not self.is_warm.done():
             self.is_warm.set_result(None)
+            for worker in self.processes:
+                self._expect_reply(worker)
 
     def _on_forked(self, reply: zg.Forked, pidfd: int) -> None:
         worker = Worker(self.options.node, reply.number)
         process = self.processes[worker]
         process.pid, process.pidfd = reply.pid, pidfd
-        self._zygote_timers.pop(worker).cancel()
+        if timer := self._zygote_timers.pop(worker, None):
+            timer.cancel()
         self.loop.add_reader(pidfd, self._on_ended, worker, pidfd)
         if worker in self._kill_when_forked:
             self._kill_when_forked.discard(worker)
@@ -554,7 +602,7 @@ class WorkerPool:
         reports.
         """
         self.loop.remove_reader(pidfd)
-        self._zygote_timers[worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+        self._expect_reply(worker)
 
     def _on_exited(self, number: int, status: int, note: str) -> None:
         worker = Worker(self.options.node, number)
@@ -600,7 +648,7 @@ class WorkerPool:
             self.zygote.fork_again(process)
         except OSError:  # the job replaces the worker like a dead one
             return False
-        self._zygote_timers[process.worker] = self.loop.call_later(ZYGOTE_TIMEOUT_S, self._lost)
+        self._expect_reply(process.worker)
         return True
 
     def _diagnose(self, process: WorkerProcess, status: int) -> str:
@@ -630,8 +678,6 @@ class WorkerPool:
                 self._on_message(process, message)
         except wire.WireError as error:
             self._say(f"worker {process.worker.number}: {error}")
-        except ConnectionError:
-            self._lost()
         if process.is_silent:  # otherwise the event loop would call this method again and again
             self.loop.remove_reader(process.socket)
 
@@ -650,7 +696,7 @@ class WorkerPool:
                 self._see(message)
             case ev.WorkerStepped():
                 self._see(message)
-                self._stepped_generation = message.generation
+                self._stepped_generation, self._num_new_zygotes = message.generation, 0
                 self._let_spares_rehearse()
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
                 self._on_left(message)
@@ -768,10 +814,7 @@ class WorkerPool:
     def _import_for_later_workers(self, modules: tuple[str, ...], known: dict[str, str]) -> None:
         if self._has_zygote and not self._is_closed:
             of_script = {k: v for k, v in known.items() if k not in environment.OF_A_RANK}
-            try:
-                self.zygote.send(zg.ImportAhead(modules, of_script))
-            except ConnectionError:
-                self._lost()
+            self.zygote.send(zg.ImportAhead(modules, of_script))
 
     def _is_member(self, worker: Worker) -> bool:
         """Return whether the worker has a rank in the newest generation."""

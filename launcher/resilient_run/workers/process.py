@@ -14,7 +14,9 @@ import os
 import select
 import signal
 import socket
+import subprocess
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -24,6 +26,7 @@ from resilient.protocol import wire
 from resilient.protocol.model import Slot, Worker
 from resilient.protocol.page import Page
 from resilient.stderr import write
+from resilient_run.health.threads import in_thread
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.zygote import zygote as zg
 
@@ -102,6 +105,15 @@ class WorkerProcess:
             self.must_end |= bool(flags & socket.MSG_CTRUNC)  # no file descriptor was left
         return replace(message, worker=self.worker) if hasattr(message, "worker") else message
 
+    @property
+    def is_running(self) -> bool:
+        """Whether the process is known to exist, and so may still own its arena and its GPU."""
+        if self.pidfd is None:
+            return False
+        poll = select.poll()
+        poll.register(self.pidfd, select.POLLIN)
+        return not poll.poll(0)
+
     def kill(self, signum: int = signal.SIGKILL) -> None:
         """Send a signal to the worker alone. The zygote kills what a dead worker has left
         behind."""
@@ -147,14 +159,28 @@ class ZygoteChannel:
 
     It never blocks, except while the zygote has too many unread requests.
 
-    Every method that sends raises ConnectionError if the zygote has ended, or has not read any
-    request for SEND_TIMEOUT_S.
+    Only `receive` tells that the zygote is lost. This includes a zygote that has not read any
+    request for SEND_TIMEOUT_S. A request to a lost zygote has no effect.
     """
 
     def __init__(self, pid: int, channel: socket.socket) -> None:
         assert pid > 1, pid
         self.pid = pid
         self.socket = channel
+        channel.setblocking(False)
+        self._started: list[subprocess.Popen[bytes]] = []  # a freed one could reap its process
+
+    def start_again(self, launch: zg.Launch) -> None:
+        """Continue with a new zygote, after the old one was killed.
+
+        Raises:
+            OSError: no process can be started. Nothing has changed then.
+        """
+        process, channel = zg.start_again(launch)
+        self._started.append(process)
+        in_thread(os.waitpid, self.pid, 0)  # a driver may delay its end
+        self.socket.close()
+        self.pid, self.socket = process.pid, channel
         channel.setblocking(False)
 
     def fork(
@@ -246,8 +272,9 @@ class ZygoteChannel:
                 room.register(self.socket, select.POLLOUT)
                 room.poll(1000 * SEND_TIMEOUT_S)
                 socket.send_fds(self.socket, [data], fds)
-        except OSError as error:
-            raise ConnectionError(f"the zygote does not take requests: {error}") from error
+        except OSError:
+            with suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
 
     def receive(self) -> tuple[zg.Reply, list[int]] | None:
         """Return the next reply and its file descriptors, or None if there is none now.

@@ -27,6 +27,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 
 from resilient_run.workers import diagnostics
 
@@ -69,6 +70,12 @@ def make(path: str) -> int:
         return -1
     _remove_abandoned(os.path.dirname(path))
     return fd
+
+
+def keep(path: str) -> None:
+    """Lock the directory again after the loss of a zygote, or the next job would remove it."""
+    with suppress(OSError):
+        _lock(path, fcntl.LOCK_SH)
 
 
 def _lock(path: str, operation: int) -> int:

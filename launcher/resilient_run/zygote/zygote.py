@@ -11,7 +11,8 @@ are left in the worker's process group, and reports the exit status to the agent
 before it reaps the worker, because the kernel can give the group's number to other processes
 afterwards. When the agent ends, for whatever reason, the zygote kills the workers with their
 descendants and their process groups, and then ends too. If the zygote is killed, the kernel kills
-these groups (lifeline.py).
+these groups (lifeline.py). The agent has threads by then, so it starts the next zygote in a fresh
+interpreter (`start_again`).
 
 The zygote is also the parent of the helpers, which run no code of the user: the writer process,
 which writes checkpoints to disk, the store processes, and the process of a node test.
@@ -40,6 +41,7 @@ import os
 import selectors
 import signal
 import socket
+import subprocess
 import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
@@ -78,6 +80,11 @@ _SPAWN_CODE = (
     "from resilient_run.zygote.bootstrap import run_spawned; run_spawned()"
 )
 """The program of a worker that is started in a fresh interpreter."""
+_AGAIN_CODE = (
+    "import sys; sys.path[:] = sys.argv[4:];"
+    "from resilient_run.zygote.zygote import run_again; sys.exit(run_again())"
+)
+"""The program of a zygote that takes the place of a lost one."""
 
 _HANDLED_SIGNALS = (
     signal.SIGINT,
@@ -291,12 +298,46 @@ def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
         _enlarge_descriptor_table(ours.fileno())
         return pid, ours
     ours.close()
+    return _run(theirs, launch, agent_pid, is_first=True)
+
+
+def start_again(launch: Launch) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start a zygote in place of a lost one. Requests wait in the socket during its imports."""
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # such as -O
+    values = str(theirs.fileno()), str(os.getpid()), msgspec.msgpack.encode(launch).hex()
+    command = [sys.executable, *flags, "-c", _AGAIN_CODE, *values, *sys.path]
+    # A signal to all processes must not end the zygote before it has begun to ignore signals.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
+    try:
+        with ours, theirs:
+            return subprocess.Popen(command, pass_fds=[theirs.fileno()]), ours.dup()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def run_again() -> int:
+    """Be the zygote of `start_again`. In each of its workers, return the code of the script."""
+    fd, agent_pid, encoded = sys.argv[1:4]
+    launch = msgspec.msgpack.decode(bytes.fromhex(encoded), type=Launch)
+    scratch.keep(launch.scratch)
+    with without_threads():
+        from resilient_run.zygote import bootstrap
+
+    handover = _run(socket.socket(fileno=int(fd)), launch, int(agent_pid), is_first=False)
+    return bootstrap.run(launch, handover)
+
+
+def _run(channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bool) -> Handover:
+    """Be the zygote. This function returns only in its workers."""
     code = 1
     try:
         die_with_parent(agent_pid)
         if agent_pid == 1:  # the workers must not inherit the handler that `cli.main` has set
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        zygote = _Zygote(theirs, launch, agent_pid)
+        zygote = _Zygote(channel, launch, agent_pid, is_first)
+        if not is_first:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)
         child = zygote.serve() if zygote.warm_up() else None
         if child is not None:
             return child
@@ -367,8 +408,11 @@ def _thread_names() -> list[str]:
 class _Zygote:
     """The loop of the zygote, or of its successor."""
 
-    def __init__(self, channel: socket.socket, launch: Launch, agent_pid: int) -> None:
+    def __init__(
+        self, channel: socket.socket, launch: Launch, agent_pid: int, is_first: bool
+    ) -> None:
         self.channel = channel
+        self.is_first = is_first
         self.launch = launch
         self.agent_pid = agent_pid
         self.pid = os.getpid()
@@ -395,6 +439,9 @@ class _Zygote:
         try:
             if self.launch.forks:
                 self._import_all()
+            elif not self.is_first:  # for the store processes; the first zygote inherits it
+                with without_threads():
+                    importlib.import_module("torch.distributed")
         except ConfigError as error:
             self.channel.send(encode(ImportsDone(error=str(error))))
             return False
@@ -424,6 +471,8 @@ class _Zygote:
                 try:
                     importlib.import_module(name)
                 except Exception as error:
+                    if not self.is_first:  # the file may have changed, and only saves time
+                        continue
                     what = f"{type(error).__name__}: {error}"
                     raise ConfigError(
                         f"--preload {name}: the module cannot be imported ({what})"

@@ -232,18 +232,21 @@ def test_everybody_dies(launch: Launcher) -> None:
 
 
 @pytest.mark.parametrize("num_spares", [0, 1])
-def test_the_report_knows_how_far_it_was_when_the_zygote_is_lost(
+def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
     launch: Launcher, num_spares: int
 ) -> None:
-    run = launch("--nproc-per-node", 2, "--spares", num_spares, FAKE)
+    """Each new interpreter ends at once."""
+    options = "--spares", num_spares, "--checkpoint-dir=ck"
+    run = launch("--nproc-per-node", 2, *options, FAKE, env={"PYTHONHASHSEED": "wrong"})
     wait_started(run, 0, 2)
     wait_step(run, 10)
     if num_spares:
         wait_spare(run)
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
-    assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
+    assert run.stderr.count("A new one takes its place") == 2, run.stderr
     assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
+    assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
 
 
 @pytest.mark.slow

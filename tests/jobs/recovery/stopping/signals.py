@@ -75,7 +75,7 @@ def may_follow(first: Fault, second: Fault) -> bool:
 
 
 def ends_node(fault: Fault) -> bool:
-    return fault.target in ("zygote", "agent", "node") and fault.signal != "PAUSE"
+    return fault.target in ("agent", "node") and fault.signal != "PAUSE"
 
 
 def stops_the_job(faults: tuple[Fault, ...]) -> bool:
@@ -325,6 +325,9 @@ class SignalledJob:
             return process and (None, [process.pid])
         found = [(agent, *its) for agent in self._agents for its in _targets_of(agent)]
         self.pids.update(pid for *_, pid in found)
+        if target == "zygote":  # it is replaced only if a worker has called the train function
+            training = {agent.pid for agent, kind, _ in found if kind == "data"}
+            found = [entry for entry in found if entry[0].pid in training]
         kind = "rank" if target == "ranks" else target
         found = [(agent, pid) for agent, its, pid in found if its == kind]
         if len(found) < (NUM_RANKS if target == "ranks" else 1):
@@ -390,8 +393,6 @@ class SignalledJob:
             assert self.etcd is not None
             self.etcd.kill()
             self._repairs.append((repair_s, self.etcd.start))
-        elif fault.target == "zygote":
-            codes = {70 if self.etcd is None else 68}
         elif fault.signal == "TERM" and moment == "start":
             # The agent may have no handler yet. Without a standby node, the whole job stops.
             codes = {75, 143, -signal.SIGTERM}
@@ -405,5 +406,3 @@ class SignalledJob:
         if codes:
             assert agent is not None
             self._codes.setdefault(agent.pid, set()).update(codes)
-            if {70, 75} <= self._codes[agent.pid]:  # a stop has lost its writer with the zygote
-                self._codes[agent.pid].add(74)

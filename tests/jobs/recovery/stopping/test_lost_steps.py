@@ -58,3 +58,14 @@ def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
 def test_a_stop_whose_time_runs_out_says_how_many_steps_it_loses(start):
     run = start("--stop=stuck --step=18", "--shutdown-timeout=12").wait()
     assert run.code == 75 and f"{18 - step_on_disk(run)} steps are lost" in run.stderr, run.text()
+
+
+@pytest.mark.slow
+def test_the_zygote_dies_in_a_step_and_in_the_last_write(start, unbroken):
+    job = start("--kill-parent=17 --stop=batch --step=25", "--shutdown-timeout=3600")
+    run = job.wait()
+    assert run.code == 75 and run.stderr.count("A new one takes its place") == 2, run.text()
+    assert [plan.resume_point.step for plan in run.plans()] == [0, 17], run.text()
+    assert step_on_disk(run) == 25, run.text()
+    job.assert_nothing_left()
+    assert_same_state(start("").wait(), unbroken(script=SCRIPT, num_ranks=2))

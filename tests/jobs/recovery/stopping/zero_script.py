@@ -21,13 +21,14 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler
 
 import resilient
+from resilient.state.keeping.disk import DiskSaver
 from tests.support.waiting import must_leave, wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--stop", default="")
 parser.add_argument("--step", type=int, default=-1)
-parser.add_argument("--gates", type=int, nargs="*", default=[], help="a step for each generation")
+parser.add_argument("--kill-parent", type=int, help="in this step, and in the last write")
 ARGS = parser.parse_args()
 DATA = torch.randn(120, 8, generator=torch.Generator().manual_seed(0))
 
@@ -53,8 +54,17 @@ def reach(job: resilient.Job, *places: str) -> None:
     wait_for_both("heard")
 
 
+def kill_parent(*_: object, **__: object) -> None:
+    """Kill the zygote, with which all workers die."""
+    if os.environ["RANK"] == "0":
+        os.kill(os.getppid(), signal.SIGKILL)
+    wait_at_gate(lambda: False)
+
+
 @resilient.train
 def main(job: resilient.Job) -> None:
+    if ARGS.kill_parent:
+        DiskSaver.persist_last = kill_parent
     torch.manual_seed(0)
     model = DDP(torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4))))
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
@@ -64,9 +74,9 @@ def main(job: resilient.Job) -> None:
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(2):
         for x in loader:
-            if ARGS.gates[job.generation :][:1] == [job.step]:
-                (ARGS.out / f"waits-{job.generation}-{job.rank}").touch()
-                wait_at_gate(lambda: False)
+            if (job.generation, job.step) == (0, ARGS.kill_parent):
+                wait_for_both("kill")
+                kill_parent()
             reach(job, "batch")
             model(x).square().mean().backward()
             reach(job, "backward", *["unheard"] * (1 - job.rank))
