@@ -24,7 +24,13 @@ _FOR_PLAN = {
 WAITS: dict[Phase, set[WaitKind | None]] = {
     Phase.FORMING: {None, WaitKind.LAST_CALL, WaitKind.SCALE_UP, *_FOR_PLAN},
     Phase.RESTORING: {WaitKind.RESTORE},
-    Phase.RUNNING: {None, WaitKind.SCALE_UP, WaitKind.NEXT_TEST, WaitKind.NEXT_START, WaitKind.PAUSE},
+    Phase.RUNNING: {
+        None,
+        WaitKind.SCALE_UP,
+        WaitKind.NEXT_TEST,
+        WaitKind.NEXT_START,
+        WaitKind.PAUSE,
+    },
     Phase.STOPPING: {
         WaitKind.SAME_FAULT,
         WaitKind.LEAVE,

@@ -179,6 +179,7 @@ class SignalledJob:
         self._num_read_bytes = 0
         self._story: list[str] = []
         self._agents: list[Run] = []  # those that the scheduler has not replaced yet
+        self._have_trained: set[int] = set()  # the pids of agents
         self._codes: dict[int, set[int]] = {}  # by the pid of each agent that has to end
         self._other_codes: set[int] = set()  # with which any agent may end now
         self._hanging: list[int] = []  # the processes that the job has to kill
@@ -325,9 +326,9 @@ class SignalledJob:
             return process and (None, [process.pid])
         found = [(agent, *its) for agent in self._agents for its in _targets_of(agent)]
         self.pids.update(pid for *_, pid in found)
+        self._have_trained.update(agent.pid for agent, kind, _ in found if kind == "data")
         if target == "zygote":  # it is replaced only if a worker has called the train function
-            training = {agent.pid for agent, kind, _ in found if kind == "data"}
-            found = [entry for entry in found if entry[0].pid in training]
+            found = [entry for entry in found if entry[0].pid in self._have_trained]
         kind = "rank" if target == "ranks" else target
         found = [(agent, pid) for agent, its, pid in found if its == kind]
         if len(found) < (NUM_RANKS if target == "ranks" else 1):
