@@ -103,6 +103,12 @@ def a_drain_is_repeated_after_its_refusal(patch: pytest.MonkeyPatch) -> None:
 
 
 @story(Outcome.DONE)
+def the_leader_is_lost_between_a_plan_and_a_release(patch: pytest.MonkeyPatch) -> None:
+    """The command succeeds, but nobody tells the node to leave."""
+    patch.setattr(failover, "forget_unsent_releases", lambda *_: None)
+
+
+@story(Outcome.DONE)
 def two_commands_drain_one_node(patch: pytest.MonkeyPatch) -> None:
     """Only the first command is answered. The other one fails, because the node is unknown."""
 

@@ -32,7 +32,7 @@ from resilient.protocol.ranks import from_ranks
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import close
-from resilient_run.decisions.job.stop_requests import note_answer
+from resilient_run.decisions.job.stop_requests import forget_unsent_releases, note_answer
 from resilient_run.decisions.state import (
     Durable,
     GenerationState,
@@ -114,6 +114,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     numbers = [report.worker.number for joined in inventories for report in joined.workers]
     draft = DecisionDraft(state, now_s)
     draft.set(next_number=max([*numbers, state.next_number - 1, inputs.newest_worker]) + 1)
+    forget_unsent_releases(draft, same)
     for answer in inputs.answers:
         note_answer(draft, answer)
     lost: list[ev.Event] = []

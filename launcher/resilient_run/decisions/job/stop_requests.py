@@ -139,6 +139,19 @@ def note_answer(draft: DecisionDraft, answer: ev.AnswerRelease) -> None:
         )
 
 
+def forget_unsent_releases(draft: DecisionDraft, reporting_nodes: set[str]) -> None:
+    """Let a new leader decide again on the releases that were to follow the last plan.
+
+    The plan is written first, so their order may be lost with the old leader. A node that reports
+    to the new leader has read all older orders, and would have ended at its release.
+    """
+    state = draft.state
+    commands = {request.command for asked in state.release_requests.values() for request in asked}
+    draft.set(answers=tuple(answer for answer in state.answers if answer.command not in commands))
+    waiting = reporting_nodes & state.release_requests.keys()  # a signalled node ends by itself
+    draft.set(released_nodes=state.released_nodes - waiting)
+
+
 def _why_it_stays(state: JobState, node: str) -> str:
     """Say why the job cannot let this node go now, and what to do; "" if it can."""
     stop = "SIGTERM to its resilient-run stops the whole job"
