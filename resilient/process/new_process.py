@@ -9,6 +9,7 @@ and the leader sees the same worker as before. There are these reasons for a new
   example, raise an error then.
 * The GPU is too full for the recovery, or the leader suspects the old process of a fault.
 * The last call has changed a value that cannot be set back (setup/first_values.py).
+* The last call has started a profiler, and has not stopped it.
 * The worker gets another rank than its preamble has read.
 """
 

@@ -19,7 +19,7 @@ import sys
 import traceback
 import types
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
@@ -70,7 +70,7 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
-from resilient.setup import roll_backs, starts
+from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
 from resilient.setup.loop_changes import LoopChanges
 from resilient.state.keeping.live import FIRST_STEPS
@@ -83,9 +83,9 @@ from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoint
 from resilient.state.protect import Protected
 from resilient.state.small.rank_state import by_sections, record_of
 from resilient.stderr import say, write
-from resilient.torch_private import gloo
-from resilient.torch_private.names import ARENA, FILLS, REHEARSAL
-from resilient.torch_private.tensors import deterministic_kernels
+from resilient.torch_private import compiler, gloo
+from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
+from resilient.torch_private.tensors import deterministic_kernels, is_profiling
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
@@ -509,6 +509,7 @@ class _Worker:
         self._rehearsed: Rehearsed | None = None  # until this process joins a generation
         self._rank = -1  # in the newest generation
         self._unseeded = unseeded.find()
+        self._was_profiling = is_profiling()
         self._watcher: Watcher  # set by `run`
 
     def run(self, *, is_ready: bool) -> None:
@@ -666,8 +667,9 @@ class _Worker:
             call.seed_generators(self._unseeded, start.seed)
             if FILLS.is_usable():
                 call.fills.begin()
-            self._has_called = True
-            self._call(call)
+            with self._continuing(start):
+                self._has_called = True
+                self._call(call)
             call.finish()
         except BaseException as error:
             # The following lines may wait for the device. Without an abort, the device may wait for
@@ -692,6 +694,15 @@ class _Worker:
                 predecessor.close()
         context.injector.reached("waiting", context.step)
 
+    def _continuing(self, start: wire.Start) -> ExitStack:
+        """Prepare torch for a call that is not the first one, until the result is closed."""
+        patches = ExitStack()
+        if self._has_called and RECOMPILE_LIMITS.is_usable():
+            compiler.renew_recompile_limits(patches)
+        if start.resume_point.step:
+            profilers.allow_missed_starts(start.resume_point.step, patches)
+        return patches
+
     def _call(self, call: TrainCall) -> None:
         call.first_values = self._first_values
         call.loop_changes = None if call.is_rehearsal else self._loop_changes
@@ -711,6 +722,8 @@ class _Worker:
 
     def _needs_new_process(self, start: wire.Start) -> bool:
         if self._rehearsed is not None and self._rehearsed.has_other_device(start):
+            return True
+        if is_profiling() and not self._was_profiling:  # the trace would grow for ever
             return True
         return preamble.is_stale(start) or (start.in_new_process and self._has_entered)
 

@@ -293,7 +293,7 @@ class Finding(Struct, frozen=True):
         symptom: what has come twice on this node, if this is the reason.
         rank: the rank of the last fault, if the reason is the number of its faults; or the slowest
             rank, if `is_slow`.
-        slots: the slots that are excluded only for this reason, or that have got new processes.
+        slots: the slots that are excluded only for this reason.
         is_proven: the symptom has stayed with the node in an exchange, and the job has too few
             other nodes. The node counts as excluded, but keeps its state until another one comes.
         is_listed: the reason is that the machine file lists the machine of the node.

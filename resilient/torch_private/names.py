@@ -53,6 +53,7 @@ NEEDED: Names = {
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
     # tensors.py, and `plain_storage` of interception.py
     "torch:": "_assert_async _disable_dynamo",
+    "torch:autograd": "_profiler_enabled",
     "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
     "_post_accumulate_grad_hooks _version",
     "torch:UntypedStorage": "_cdata",
@@ -137,6 +138,13 @@ NUMA_BINDING = Feature(
     "--numa-binding has no effect",
     {"torch/numa/binding": "_maybe_apply_numa_binding_to_current_process"},
 )
+RECOMPILE_LIMITS = Feature(
+    "recoveries may use up the recompilations that torch.compile allows",
+    {
+        "torch/_dynamo/cache_size": "frame_compile_id",
+        "torch/_dynamo/convert_frame": "exceeds_recompile_limit",
+    },
+)
 REHEARSAL = Feature(
     "--rehearse has no effect",
     {
@@ -178,6 +186,7 @@ def check_torch() -> None:
         HOOK_STATES,
         KEPT_BACK_ENDS,
         QUIET_SCHEDULERS,
+        RECOMPILE_LIMITS,
         WAITS_IN_BACKWARD,
     ):
         feature.is_usable()

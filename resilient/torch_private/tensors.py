@@ -367,3 +367,8 @@ def fsdp_modules(module: nn.Module) -> list[Any]:
     # The import is slow, and a script that uses FSDP has already made it.
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     return [part for part in module.modules() if isinstance(part, kind)]
+
+
+def is_profiling() -> bool:
+    """Return whether a profiler records the operations of this thread."""
+    return torch.autograd._profiler_enabled()

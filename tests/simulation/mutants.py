@@ -617,11 +617,11 @@ def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside:
 
 @mistake((transitions, "judge"), seed=46)
 def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
-    """The first occurrence of an error counts as a repetition."""
+    """The first occurrence of an error counts as a repetition in a new process."""
     cause = policy.root_cause(state.recovery.faults)
     if cause is not None and cause.error is not None:
         key = (cause.step, cause.error.type_name, cause.error.frame)
-        state = replace(state, errors_seen=state.errors_seen | {key})
+        state = replace(state, errors_seen=state.errors_seen | {key}, new_ranks=((0, 99),))
     return right(state)
 
 
@@ -956,6 +956,12 @@ def blames_a_machine_for_an_old_process(right: Callable[..., Any], *_: Any) -> N
 def ignores_the_state_of_excluded_slots(right: Callable[..., Any], state: JobState) -> Any:
     """The job returns to a checkpoint, although a worker in an excluded slot has its shard."""
     return right(state) - {slot.node for slot in state.excluded}
+
+
+@mistake((machines, "_may_be_of_age"), seed=26, has_machines=True)
+def renews_only_one_node(right: Callable[..., bool], draft: DecisionDraft, *rest: Any) -> bool:
+    """The script is blamed if an error comes in the old processes of a second node."""
+    return draft.state.renewal is None and right(draft, *rest)
 
 
 @mistake((machines, "replaceable_nodes"), seed=199, has_machines=True)

@@ -47,7 +47,7 @@ from resilient.protocol.model import (
     WorkerReport,
     stop_reason,
 )
-from resilient.protocol.ranks import Ranks, from_ranks, has, iterate, show
+from resilient.protocol.ranks import Ranks, Spans, from_ranks, has, iterate, show
 
 
 class WorkerState(Struct, frozen=True):
@@ -211,6 +211,19 @@ class Outage(Struct, frozen=True):
     move_s: float = 0.0
 
 
+class Renewal(Struct, frozen=True):
+    """The attempt to cure a symptom with new processes; see job/machines.py.
+
+    Attributes:
+        nodes: those whose ranks have got new processes.
+        first_nodes: those that have shown the symptom. It is empty if no node stands out any more.
+    """
+
+    finding: Finding
+    nodes: frozenset[str]
+    first_nodes: frozenset[str]
+
+
 class Durable(Struct, frozen=True, kw_only=True):
     """The facts about a job that no node could report again. They are published with each plan.
 
@@ -235,8 +248,8 @@ class Durable(Struct, frozen=True, kw_only=True):
         unhealthy: excluded slots that a health check has excluded.
         suspects: nodes whose ranks have moved to other nodes, to find out whether they are broken.
         broken: the excluded nodes. All their slots are in `excluded`.
-        renewal: the symptom for which ranks have got new processes, until the job has passed its
-            step.
+        renewal: the newest one, until the job has passed the step of its symptom.
+        new_ranks: the ranks of the plan whose processes had no rank in the generation before.
         exchange: the ranks that have changed their places, until the job has passed the step of
             their fault.
         outage: the one in progress.
@@ -302,7 +315,8 @@ class Durable(Struct, frozen=True, kw_only=True):
     unhealthy: frozenset[Slot] = frozenset()
     suspects: Mapping[str, Finding] = {}
     broken: Mapping[str, Finding] = {}
-    renewal: Finding | None = None
+    renewal: Renewal | None = None
+    new_ranks: Spans = ()
     exchange: Exchange | None = None
     outage: Outage | None = None
     num_faults: Mapping[str, int] = {}
@@ -582,6 +596,12 @@ class JobState(Durable, frozen=True):
     def has_anomaly(self) -> bool:
         """Whether the generation of the plan has had an anomaly."""
         return self.is_current(self.distrusted_generation)
+
+    @property
+    def open_findings(self) -> list[Finding]:
+        """The findings for which the job still tries other hardware or new processes."""
+        trials = (trial.finding for trial in (self.exchange, self.renewal) if trial is not None)
+        return [*trials, *self.suspects.values()]
 
     @property
     def doubts_disk(self) -> bool:

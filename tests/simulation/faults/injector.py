@@ -283,8 +283,8 @@ class FaultInjector:
 
     def _wear(self, fault: InjectedFault) -> None:
         training = [its for _, its in self._cluster.living() if its.stage == "training"]
-        if training:
-            training[fault.arg % len(training)].is_worn = True
+        for index, process in enumerate(training):  # all of them, or one
+            process.is_worn |= fault.arg % 2 == 0 or index == fault.arg % len(training)
 
     # ------------------------------------------------------------ the disk
 

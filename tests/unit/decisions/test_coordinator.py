@@ -142,6 +142,9 @@ def test_the_cause_of_the_end_is_told() -> None:
         "store 2",
         "failed w0 step=5",
         "interrupted w1 step=5",
+        "enter",
+        "failed w0 step=5",
+        "interrupted w1 step=5",
         "exited w0 1",
     ):
         scenario.line(line)

@@ -319,6 +319,9 @@ class Walk:
         if not process.unkillable:
             self._end(effect.worker, -9, self.soon() + effect.after_s)
 
+    def _do_MoveRanks(self, effect: ev.MoveRanks) -> None:
+        """Do nothing, because the effect is only a line for people."""
+
     def _do_ExcludeSlot(self, effect: ev.ExcludeSlot) -> None:
         pass
 

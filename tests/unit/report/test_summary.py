@@ -229,20 +229,17 @@ def test_rank_that_does_not_come_out_after_an_error(job: Job) -> None:
     job.feed(30.0, ev.TimePassed())
     job.feed(30.1, ev.WorkerExited(stuck, -9, 40))
     (recovery,) = summary_of(job).recoveries
-    assert {fault.kind for fault in (*recovery.causes, *recovery.collateral)} == {
-        FaultKind.RAISED,
-        FaultKind.HUNG,
-    }
+    assert [fault.kind for fault in (*recovery.causes, *recovery.collateral)] == [FaultKind.RAISED]
 
 
-def test_same_error_twice_ends_the_job(job: Job) -> None:
+def test_an_error_that_stays_ends_the_job(job: Job) -> None:
     job.start()
-    for now_s in (3.0, 4.0):
+    for now_s in (3.0, 3.5, 4.0):
         job.fail(now_s, 1, 40, "mine.BadSample")
         for rank in (0, 2, 3):
             job.interrupt(now_s + 0.1, rank, 40)
-        if now_s == 3.0:
-            job.enter(3.1, joined_s=3.2, restored_s=3.3)
+        if now_s < 4.0:
+            job.enter(now_s + 0.1, joined_s=now_s + 0.2, restored_s=now_s + 0.3)
     assert job.state.outcome is Outcome.TRAIN_FUNCTION_FAILED
     job.end(4.2, status=1)
     summary = summary_of(job)

@@ -4,10 +4,11 @@ These functions turn the faults of one generation into one root cause and one ve
 exclude a slot, or end the job. The coordinator calls them only when every rank has reported or is
 dead. With half of the reports, an error that is only a consequence would look like the cause.
 
-**The same failure of the script at the same place twice ends the job.** Usually the job repeats the
-code that has failed, so both failures have the same step. But a rank may fail in a section, or
-after the other ranks have got its gradients and committed the step. Then the job *skips* the rest
-of this code, and later steps do not show that it works. Such a failure counts at any step.
+**The same failure of the script at the same place twice ends the job,** unless a new process or
+other hardware cures it (job/machines.py). Usually the job repeats the code that has failed, so both
+failures have the same step. But a rank may fail in a section, or after the other ranks have got its
+gradients and committed the step. Then the job *skips* the rest of this code, and later steps do not
+show that it works. Such a failure counts at any step.
 """
 
 from __future__ import annotations
@@ -343,9 +344,8 @@ def why_not_done(state: JobState) -> str:
         return f"the training has ended, but code was skipped in an outage ({state.outage.text})"
     if state.exchange is not None and state.exchange.has_stayed:
         return ""
-    exchanged = state.exchange.finding if state.exchange else None
-    for finding in (exchanged, *state.suspects.values(), state.renewal):
-        if finding and finding.symptom and finding.symptom[0] == _ANY_STEP:
+    for finding in state.open_findings:
+        if finding.symptom and finding.symptom[0] == _ANY_STEP:
             return f"the training has ended, but code was skipped: {finding.evidence}"
     return ""
 
@@ -396,6 +396,16 @@ def nodes_of_cause(state: JobState) -> frozenset[str]:
         return frozenset()
     assert state.plan is not None
     return frozenset(state.plan.members[rank].slot.node for rank in _ranks_with(state, cause))
+
+
+def has_other_cause(state: JobState) -> bool:
+    """Return whether the generation ends for a reason that no rank which is still in it has given.
+
+    Such a rank may only be busy, for example with a compilation. But after a hang or a failed
+    collective, it is probably the one for which the others have waited.
+    """
+    kinds = {fault.kind for fault in state.recovery.faults}
+    return FaultKind.HUNG not in kinds and bool(kinds - {FaultKind.COLLECTIVE, FaultKind.SLOW})
 
 
 def is_unexplained(state: JobState) -> bool:

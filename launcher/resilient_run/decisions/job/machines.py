@@ -11,9 +11,10 @@ A node is excluded only if there is a comparison with other hardware. There are 
 * **Nobody is a suspect,** because all ranks wait for each other, or only a collective has failed.
   The nodes then run the *node test* (inspection.py).
 
-A symptom may also belong to an old process, as after a leak of file descriptors. It would pass on a
-standby node, and stay with its node in an exchange. So ranks that have survived it first get new
-processes on the same hardware. This is called a *renewal*.
+**Neither a machine nor the script is blamed before the symptom has come in a new process.** It may
+belong to the age of a process, as after a leak of file descriptors. So the nodes that show it first
+get new processes. This is called a *renewal*. If it then comes in an old process of another node,
+all other nodes get new processes at once, because theirs are probably as old.
 
 An error of a storage or a connection may pass by itself, so it needs more (outages/trials.py).
 
@@ -41,7 +42,7 @@ from resilient.protocol.model import (
     Phase,
     Slot,
 )
-from resilient.protocol.ranks import Ranks, describe, from_ranks
+from resilient.protocol.ranks import Ranks, describe, from_ranks, from_spans
 from resilient.protocol.resume_point import newest_step
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults import hand_overs
@@ -60,7 +61,7 @@ from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import best_members, find_state, too_few
 from resilient_run.decisions.members.standby import standby_nodes, usable_nodes
 from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.decisions.state import JobState, Renewal
 
 MIN_FAULTS, NUM_DEVIATIONS = 3, 4
 """A node has far more faults than the others if it exceeds their mean by this number, and by this
@@ -109,9 +110,10 @@ def _move_repeated(draft: DecisionDraft, verdict: FaultVerdict, finding: Finding
     is_everywhere = _is_everywhere(state, slots)
     if is_everywhere:
         _take_back_fault(draft)
-    if not slots or is_everywhere:
-        return verdict
-    return _renew(draft, verdict, finding, slots) or _move(draft, verdict, finding, nodes)
+    may_move = bool(slots) and not is_everywhere
+    if (answer := _renew(draft, verdict, finding, nodes if may_move else frozenset())) is not None:
+        return answer
+    return _move(draft, verdict, finding, nodes) if may_move else verdict
 
 
 def _is_everywhere(state: JobState, slots: frozenset[Slot]) -> bool:
@@ -131,45 +133,72 @@ def _is_alike(one: Finding, other: Finding) -> bool:
 
 
 def _renew(
-    draft: DecisionDraft, verdict: FaultVerdict, finding: Finding, slots: frozenset[Slot]
+    draft: DecisionDraft, verdict: FaultVerdict, finding: Finding, nodes: frozenset[str]
 ) -> FaultVerdict | None:
-    """Give new processes to the hardware that a move would put to the test. Return None if the
-    symptom is known to come in a new process, too, or if the ranks cannot move anyway."""
+    """Return what follows from the age of the processes; None if the hardware must be compared.
+
+    Args:
+        nodes: those that have shown the symptom. It is empty if no node stands out.
+    """
     state, plan, last = draft.state, draft.state.plan, draft.state.renewal
     assert plan is not None
-    nodes, ranks = frozenset(slot.node for slot in slots), from_ranks(verdict.ranks)
-    if state.exchange is not None or not _have_old_processes(state, ranks):
+    if state.exchange is not None:
         return None
-    if last is not None and (last.step == finding.step or _is_alike(last, finding)):
-        if not _is_alike(last, finding) or slots & last.slots:
-            return None
-        return _acquits(draft, verdict, f"on other hardware, in {describe(ranks)}")
+    tried: frozenset[str] = frozenset()
+    has_spread = False
+    if last is not None and (last.finding.step == finding.step or _is_alike(last.finding, finding)):
+        tried = last.nodes
+        has_spread = _is_alike(last.finding, finding) and not nodes & last.first_nodes
+    untried = frozenset(plan.nodes if has_spread or not nodes else nodes) - tried
+    if untried and not nodes & tried and _may_be_of_age(draft, verdict, finding, nodes):
+        if has_spread:
+            _take_back_fault(draft)
+        draft.set(renewal=Renewal(finding, tried | untried, frozenset() if has_spread else nodes))
+        return _start_again(draft, finding, untried, may_kill=not tried)
+    if has_spread and nodes:
+        return _acquits(draft, verdict, "in new processes, and in more than one place")
+    return None
+
+
+def _may_be_of_age(
+    draft: DecisionDraft, verdict: FaultVerdict, finding: Finding, nodes: frozenset[str]
+) -> bool:
+    """Return whether a symptom has come only in old processes, and new ones may not show it."""
+    state, ranks = draft.state, from_ranks(verdict.ranks)
+    error = state.root_cause.error if state.root_cause else None
+    if not state.has_trained or (error is not None and error.checkpoint):
+        return False
+    if ranks & from_spans(state.new_ranks):
+        return False
+    if ranks & ~state.roster.alive and not state.config.replace:
+        return False  # the user allows no new process in place of a dead one
+    if not state.has_anomaly:
+        return True
+    # Otherwise each skipped batch would restart the job. Only a move needs the fair comparison.
     moved = DecisionDraft(state, draft.now_s)
-    if _move(moved, verdict, finding, nodes).outcome is not None:
-        return None
-    if plan.num_nodes > 1 or moved.state.exchange is None:  # whole nodes are compared
-        slots = frozenset(slot for node in nodes for slot in _slots(state, node))
-        ranks = from_ranks(rank for node in nodes for rank in plan.ranks_on(node))
-    ranks &= state.roster.alive
+    may_move = bool(nodes) and _move(moved, verdict, finding, nodes).outcome is None
+    return may_move and not (state.renewal and _is_alike(state.renewal.finding, finding))
+
+
+def _start_again(
+    draft: DecisionDraft, finding: Finding, nodes: frozenset[str], *, may_kill: bool
+) -> FaultVerdict:
+    """Give new processes to the ranks of these nodes, without the loss of a step."""
+    state, plan = draft.state, draft.state.plan
+    assert plan is not None
+    ranks = from_ranks(rank for node in nodes for rank in plan.ranks_on(node))
     text = f"starting {describe(ranks)} again, to see whether an old process is to blame"
-    draft.set(renewal=replace(finding, slots=slots))
+    ranks &= state.roster.alive
     draft.set_recovery(renewed=tuple(state.workers_of(ranks)))
     draft.do(ev.MoveRanks(f"{text}: {finding.evidence}"))
     # Otherwise each worker passes its state on through a file. A mesh might not wait for the
     # replacement of a killed one, and would then change the hardware, too.
-    if state.config.replace and state.parallel is None and have_replicas(state, ranks):
+    may_kill = may_kill and state.config.replace and state.parallel is None
+    if ranks and may_kill and have_replicas(state, ranks):
         draft.kill_ranks(ranks, RENEWED)
         draft.enter(Phase.STOPPING)
         wait_for_killed(draft)
     return FaultVerdict(draft.state, None, text)
-
-
-def _have_old_processes(state: JobState, ranks: Ranks) -> bool:
-    """Return whether these ranks are all alive, and may have trained before their symptom."""
-    error = state.root_cause.error if state.root_cause else None
-    if error is not None and error.checkpoint:
-        return False
-    return state.has_trained and not ranks & ~state.roster.alive
 
 
 def have_replicas(state: JobState, ranks: Ranks) -> bool:
@@ -427,9 +456,7 @@ def suspect_slow(draft: DecisionDraft, fault: Fault) -> None:
 def deciding_step(state: JobState) -> int:
     """Return the number of steps with which the job has passed the faults of all suspects, of its
     renewal, of its exchange and of its outage; 0 if there are none."""
-    exchanged = state.exchange.finding if state.exchange else None
-    findings = [*state.suspects.values(), state.renewal, exchanged]
-    steps = [finding.step for finding in findings if finding]
+    steps = [finding.step for finding in state.open_findings]
     return max([*steps, state.outage.step if state.outage else -1]) + 1
 
 
@@ -438,10 +465,9 @@ def exclude_suspects(draft: DecisionDraft) -> None:
     state, last = draft.state, draft.state.exchange
     if state.plan is None:
         return
-    if (renewal := state.renewal) is not None and state.generation.step > renewal.step:
-        draft.set(renewal=None, errors_seen=state.errors_seen - {renewal.symptom})
-        counted = (slot for slot in renewal.slots if slot.node in state.last_counted[:1])
-        if last is None and any(map(state.plan.has_slot, counted)):
+    if (renewal := state.renewal) is not None and state.generation.step > renewal.finding.step:
+        draft.set(renewal=None, errors_seen=state.errors_seen - {renewal.finding.symptom})
+        if last is None and renewal.nodes.intersection(state.last_counted[:1], state.plan.nodes):
             _take_back_fault(draft)
     for node, finding in sorted(state.suspects.items()):
         if node not in state.plan.nodes and state.generation.step > finding.step:

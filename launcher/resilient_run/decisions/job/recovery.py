@@ -47,7 +47,7 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient.protocol.ranks import from_ranks, from_spans, full, has, spans
+from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs
@@ -816,12 +816,20 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         generation=GenerationState(draft.now_s, draft.state.committed_step),
         recovery=RecoveryState(),
         outage=pauses.with_time(state, draft.now_s),
+        new_ranks=_new_ranks(state.plan, plan),
     )
     draft.enter(Phase.RESTORING)
     hand_overs.dismiss_excluded(draft)
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
+
+
+def _new_ranks(last: Plan, plan: Plan) -> Spans:
+    """Return the ranks of a plan that do not continue in a process of the last one."""
+    old = set() if plan.in_new_processes else {member.worker for member in last.members}
+    old.difference_update(plan.renewed)
+    return spans(from_ranks(member.rank for member in plan.members if member.worker not in old))
 
 
 def _hand_over(draft: DecisionDraft, plan: Plan) -> None:

@@ -30,7 +30,7 @@ from resilient.protocol.ranks import Ranks, from_ranks, from_spans
 from resilient.protocol.ranks import count as count_ranks
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import judge
+from resilient_run.decisions.faults.policy import has_other_cause, judge
 from resilient_run.decisions.job import (
     anomalies,
     ending,
@@ -222,7 +222,11 @@ def _enforce(draft: DecisionDraft, inside: Ranks) -> None:
         draft.why("the ranks with the last copies of the state get more time")
         return
     draft.do(ev.DumpStacks(tuple(state.workers_of(inside))))
-    kill_hung(draft, inside, "did not stop in time")
+    why = "did not stop in time"
+    if has_other_cause(state):  # so these ranks have no fault, and nothing counts against them
+        draft.kill_ranks(inside, why)
+    else:
+        kill_hung(draft, inside, why)
     wait_for_killed(draft)
     draft.why(f"killing {count_ranks(inside)} ranks that did not leave the generation")
 

@@ -233,16 +233,18 @@ def test_a_failure_that_keeps_skipping_code_ends_the_job(launch: Launcher, name:
     code, options = SKIPPED[name]
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", "open(f'{job.step}', 'a')")
     fail = (
-        "if job.step in (2, 5) and job.rank == 1:\n"
+        "if job.step in (2, 5, 8) and job.rank == 1:\n"
         "                wait_at_gate(lambda: os.path.exists(f'{job.step + 1}'))\n"
         f"                {code}"
     )
     text = text.replace("if job.step == 3 and job.rank == 1 and job.generation == 0: AFTER", fail)
+    text = text.replace("ones(64, 4)", "ones(96, 4)")
     launch.script(f"import time\nfrom tests.support.waiting import wait_at_gate{text}")
     run = launch("--nproc-per-node=2", "--checkpoint-dir=saved", *options, "script.py")
     assert run.wait() == 1, run.stderr
     assert f"the same {name} came again at step" in run.stderr, run.stderr
-    assert "The next start continues from step 6" in run.stderr, run.stderr
+    step = 9 if name == "error" else 6  # the others come in a new process at their second time
+    assert f"The next start continues from step {step}" in run.stderr, run.stderr
     if name == "hang":
         assert run.stderr.index("rank 1 has been in") < run.stderr.index("killing rank 1")
 

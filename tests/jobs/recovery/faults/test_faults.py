@@ -262,8 +262,8 @@ def test_the_same_error_for_ever_stops_the_job(launch, device, rank):
     job = launch(f"--inject=raise:rank={rank},step=4,times=inf", num_ranks=3)
     run = job.wait()
     assert run.code == 1, run.text()
-    moves = device == "cuda" and rank > 0  # the rank first tries a new process, and another GPU
-    assert run.generations == 2 + 2 * moves and not run.effects("ExcludeSlot")
+    moves = device == "cuda" and rank > 0  # after a new process, the rank tries another GPU
+    assert run.generations == 3 + moves and not run.effects("ExcludeSlot")
     assert ("It also came after the job had moved rank 2 from GPU 2" in run.stderr) == moves
     assert f"rank {rank}" in run.stderr and "step 4" in run.stderr, run.text()
     assert "Traceback" in run.stderr, run.text()

@@ -53,7 +53,8 @@ def script_with(before: str = "pass", after: str = "pass") -> str:
 def test_the_same_crash_twice_ends_the_job(launch, launcher, line, how):
     options = ("--min-world-size=1", "--memory-checkpoint-every=2")
     run = launch(*options, script=launcher.script(script_with(line)), num_ranks=2).wait()
-    assert (run.code, run.generations) == (1, 2), run.text()
+    # If all ranks crash, the second crash may come only in a process that has escaped the first.
+    assert run.code == 1 and run.generations in ((2,) if "rank" in line else (2, 3)), run.text()
     assert re.search(rf"FAILED at step 5: rank \d .*{re.escape(how)}", run.stderr), run.text()
     assert "the same crash came again at step 5" in run.stderr, run.text()
     assert (f"crashed at script.py:{LINE} in main" in run.stderr) == ("SIG" in how), run.text()

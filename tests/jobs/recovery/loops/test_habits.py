@@ -55,7 +55,7 @@ def test_a_mistake_in_an_evaluation_ends_the_job(launch):
     assert run.code == 1, run.text()
     assert "raised AttributeError: no such metric" in run.stderr, run.text()
     assert "a fault interrupted the code after step 4" in run.stderr, run.text()
-    assert run.generations == 2, run.text()
+    assert run.generations == 3, run.text()
 
 
 OUTPUT = """
