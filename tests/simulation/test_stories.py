@@ -26,6 +26,7 @@ from resilient_run.decisions.job import (
     coordinator,
     ending,
     failover,
+    machines,
     orders,
     recovery,
     stop_requests,
@@ -89,6 +90,7 @@ def a_new_leader_loses_the_first_memory_checkpoint(patch: pytest.MonkeyPatch) ->
 def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> None:
     """The next plans count on the same arena, and the job blames its script."""
     patch.setattr(coordinator, "_doubt_arenas", lambda draft: None)
+    patch.setattr(machines, "_may_be_of_age", lambda *_: False)  # a third attempt would hide it
 
 
 @story(Outcome.DONE)

@@ -502,6 +502,7 @@ class Ending(Struct, frozen=True):
         num_failures: the number of attempts that have failed.
         retry_s: no attempt begins before this time.
         is_written: an attempt has succeeded.
+        is_precaution: the job continues after the write; see `ending.save_first`.
         scripts_go_on: the train function has returned, and the code after it runs.
         finished: all processes have ended, and no event has an effect any more.
     """
@@ -516,6 +517,7 @@ class Ending(Struct, frozen=True):
     num_failures: int = 0
     retry_s: float = -inf
     is_written: bool = False
+    is_precaution: bool = False
     scripts_go_on: bool = False
     finished: bool = False
 
@@ -570,7 +572,7 @@ class JobState(Durable, frozen=True):
     @property
     def outcome(self) -> Outcome | None:
         """How the job ends; None while it continues."""
-        return None if self.ending is None else self.ending.outcome
+        return None if self.ending is None or self.ending.is_precaution else self.ending.outcome
 
     @property
     def finished(self) -> bool:

@@ -402,8 +402,11 @@ def has_other_cause(state: JobState) -> bool:
     """Return whether the generation ends for a reason that no rank which is still in it has given.
 
     Such a rank may only be busy, for example with a compilation. But after a hang or a failed
-    collective, it is probably the one for which the others have waited.
+    collective, it is probably the one for which the others have waited. In an outage, it may
+    wait for the same storage, which outages/trials.py must know.
     """
+    if any(fault.is_outage for fault in state.recovery.faults):
+        return False
     kinds = {fault.kind for fault in state.recovery.faults}
     return FaultKind.HUNG not in kinds and bool(kinds - {FaultKind.COLLECTIVE, FaultKind.SLOW})
 

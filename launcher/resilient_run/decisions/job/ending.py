@@ -64,6 +64,16 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
         _wait_for_disk(draft, "the last step to be on disk")
 
 
+def save_first(draft: DecisionDraft) -> None:
+    """Try once to write the newest step as at the end of the job, and then continue the recovery.
+
+    The state of a rank is lost if its new process fails in the preamble. So the attempt with new
+    processes could lose steps that an end without this attempt would have saved.
+    """
+    draft.set(ending=Ending(Outcome.TRAIN_FUNCTION_FAILED, is_precaution=True))
+    end(draft, Outcome.TRAIN_FUNCTION_FAILED, "the new processes might fail to start")
+
+
 def cut_short(draft: DecisionDraft, reason: str) -> None:
     """Correct the outcome of a job whose processes are about to be killed, with all they hold."""
     state, ending = draft.state, draft.state.ending
@@ -218,6 +228,9 @@ def _write_or_close(draft: DecisionDraft) -> None:
     state, ending = draft.state, draft.state.ending
     assert ending is not None
     newest = _last_step(state, state.nodes)
+    if ending.is_precaution:
+        _write_once(draft, ending)
+        return
     if newest is None or not _is_due(state, newest):
         _close_without_newer(draft, ending)
         return
@@ -235,6 +248,15 @@ def _write_or_close(draft: DecisionDraft) -> None:
         _wait_for_disk(draft, f"a new worker, which writes step {step} from the memory of its node")
     else:
         _give_up(draft, step, "no process can read the memory of its node")
+
+
+def _write_once(draft: DecisionDraft, ending: Ending) -> None:
+    """Begin the write of `save_first`, or let the recovery continue."""
+    last = _last_step(draft.state, _readers(draft.state))
+    if last is not None and not ending.attempt and _is_due(draft.state, last):
+        _order_write(draft, ending, last)
+    else:
+        draft.set(ending=None, wait=None)
 
 
 def _wait_for_disk(draft: DecisionDraft, text: str, until_s: float = inf) -> None:

@@ -157,7 +157,7 @@ def _why_it_stays(state: JobState, node: str) -> str:
     stop = "SIGTERM to its resilient-run stops the whole job"
     if node == state.serving_node:
         return f"it serves the rendezvous, which would end with it. {stop}"
-    if state.drain is not None or state.ending is not None:
+    if state.drain is not None or state.outcome is not None:
         return "the job is ending"
     if state.plan is None or not state.managed:
         return "no train function runs, and the script would lose its steps in a restart"
@@ -209,10 +209,9 @@ def _stop_job(draft: DecisionDraft, drain: Drain) -> None:
 
 def _kill_everything(draft: DecisionDraft, drain: Drain) -> None:
     state = draft.state
-    draft.set(
-        drain=state.drain or drain,
-        ending=state.ending or Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED),
-    )
+    draft.set(drain=state.drain or drain)
+    if state.outcome is None:
+        draft.set(ending=Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED))
     if state.phase is not Phase.CLOSED:
         cut_short(draft, "asked to stop twice")
     draft.kill(draft.living(), "asked to stop twice")

@@ -291,12 +291,21 @@ def _decide(draft: DecisionDraft) -> None:
     trials.interrupt(draft)
     verdict = anomalies.review(draft, machines.review(draft, verdict))
     verdict = spikes.review(draft, verdict)
-    if verdict.outcome is None:
+    if verdict.outcome is None and _renews_last_copy(draft):
+        ending.save_first(draft)
+    elif verdict.outcome is None:
         draft.why(verdict.reason)
         slow_remedies.replace_node(draft)
     elif verdict.outcome is not Outcome.DRAINED:
         # A drain may have to wait for a newer step. _advance_collecting ends the job then.
         ending.end(draft, verdict.outcome, verdict.reason)
+
+
+def _renews_last_copy(draft: DecisionDraft) -> bool:
+    """Return whether ranks get new processes, and no other rank has their newest step."""
+    state = draft.state
+    ranks = draft.bits(state.recovery.renewed) & ~state.roster.killed
+    return bool(ranks) and not state.has_anomaly and not machines.have_replicas(state, ranks)
 
 
 def _advance_collecting(draft: DecisionDraft) -> None:
@@ -310,7 +319,9 @@ def _advance_collecting(draft: DecisionDraft) -> None:
         return
     if draft.state.ending is not None:
         ending.advance_last_write(draft, draft.state.ending)
-    elif draft.state.drain is not None:
+    if draft.state.ending is not None:  # otherwise the write was only a precaution
+        return
+    if draft.state.drain is not None:
         ending.end_drain(draft, draft.state.drain)
     else:
         recovery.advance(draft)

@@ -48,9 +48,10 @@ main()
 @pytest.mark.parametrize("layout", ["fsdp", slow("ddp")])
 def test_new_processes_cure_an_error_of_all_old_ones(launch, shared_script, unbroken, layout):
     job = {"script": shared_script(SCRIPT), "num_ranks": 2}
-    options = "--arena=no", "--memory-checkpoint-every=100"
+    options = "--arena=no", "--memory-checkpoint-every=100", "--checkpoint-dir=saved"
     run = launch(*options, arguments=(layout, "wear"), **job).wait()
     assert run.code == 0 and run.stderr.count("starting ranks 0 and 1 again") == 1, run.text()
+    assert run.effects("Persist")[0]["step"] == 5, run.text()
     assert run.plans()[-1].resume_point.step == 5, run.text()
     assert run.stdout == unbroken(layout, **job).stdout != "", run.text()
 
