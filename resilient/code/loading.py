@@ -167,7 +167,7 @@ class ProcessCode:
             if pid != os.getpid() and os.path.exists(f"/proc/{pid}") and time.monotonic() < until_s:
                 time.sleep(POLL_S)
                 continue
-            roots = map(self._folders.name_of, self._roots())
+            roots = map(self._folders.name_of_folder, self._roots())
             releases = versions.installed_releases(self._first_path)
             own = self._own_files()
             version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
@@ -232,7 +232,8 @@ class ProcessCode:
         """Return the source that this process must run for a file. None: there is none."""
         source = read_file(path)
         if self._version is not None:
-            source = self._choose(module, path, source)
+            with suppress(FileNotFoundError):  # a daemon of the script has outlived the agent
+                source = self._choose(module, path, source)
         elif source is not None:
             is_written = module != "__main__" and self._is_of_set_up(path)
             if is_written or _opts_out(source):
@@ -330,9 +331,9 @@ class ProcessCode:
         return get_code
 
     def _check_library(self, package: str, path: str) -> None:
-        if self._version is None or not self._shelf.has(tables.FIRST, ""):
-            return  # a node that came later may have installed its packages later
-        if _times_ns(path)[0] > self._version.taken_ns:
+        if self._version is None or _times_ns(path)[0] <= self._version.taken_ns:
+            return
+        if self._shelf.has(tables.FIRST, ""):  # a later node may have installed all packages later
             self._say_once(
                 f"the package {package} was installed while the job ran, so old and new processes "
                 "may have different versions of it",

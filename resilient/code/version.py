@@ -115,13 +115,19 @@ class Folders:
     def __init__(self, base: str) -> None:
         self.base = base
         self._real = {os.sep: os.sep}
+        self._names: dict[str, str] = {}
 
     def name_of(self, path: str) -> str:
         """Return the path from the base if the file is near it, and otherwise the whole path."""
         folder, name = os.path.split(os.path.abspath(path))
-        path = os.path.join(self.real(folder), name)
-        relative = os.path.relpath(path, self.base)
-        return path if relative.startswith("../../../") else relative
+        if folder not in self._names:
+            self._names[folder] = self.name_of_folder(folder)
+        return os.path.join(self._names[folder], name).removeprefix("./")
+
+    def name_of_folder(self, folder: str) -> str:
+        folder = self.real(os.path.abspath(folder))
+        relative = os.path.relpath(folder, self.base)
+        return folder if relative.startswith("../../..") else relative
 
     def path_of(self, name: str) -> str:
         return os.path.normpath(os.path.join(self.base, name))
@@ -196,7 +202,7 @@ class _SourceSearch:
             entries = sorted(itertools.islice(listing, MAX_ENTRIES + 1), key=lambda one: one.name)
         if len(entries) > MAX_ENTRIES or any(entry.name == "pyvenv.cfg" for entry in entries):
             return [], []
-        parts = self._folders.name_of(folder).split(os.sep)
+        parts = self._folders.name_of_folder(folder).split(os.sep)
         has_options = parts == ["."] or any(part.startswith(("conf", "cfg")) for part in parts)
         modules = [entry.name for entry in entries if entry.name.endswith(".py")]
         for entry in entries:
@@ -217,6 +223,8 @@ class _SourceSearch:
 
 def _may_be_package(entry: os.DirEntry[str], parent: str) -> bool:
     if not entry.name.isidentifier() or entry.name == "__pycache__":
+        return False
+    if entry.name in PLATFORM and not os.path.exists(os.path.join(parent, "__init__.py")):
         return False
     if is_library(entry.path + os.sep) and not is_library(parent):
         return False

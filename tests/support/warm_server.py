@@ -27,6 +27,7 @@ import threading
 import weakref
 from typing import Any, NamedTuple, NoReturn
 
+from resilient.code import version
 from resilient_run.zygote.hugepages import collapse_heap
 from resilient_run.zygote.zygote import die_with_parent
 from tests.support.warm import MARK_LIMIT
@@ -116,6 +117,8 @@ def prepare_to_fork() -> None:
 
 def serve(listener: socket.socket) -> Call:
     """Serve requests until this process is killed. The call returns only in a new process."""
+    # The repository is in the path of each job, which would otherwise read all tests.
+    version.MAX_FOLDERS = 10
     server_pid = os.getpid()
     selector = selectors.DefaultSelector()
     selector.register(listener, selectors.EVENT_READ)

@@ -89,6 +89,7 @@ class CodeVersions:
         self._has_had_ranks = False
         self._tasks: dict[str, asyncio.Task[Any]] = {}
         self._said: set[str] = set()
+        self._refused: set[str] = set()
         self._packed = "", b""  # the newest answer with sources, after the checksum of its content
 
     def follow(self, plan: Plan) -> None:
@@ -100,9 +101,10 @@ class CodeVersions:
 
     def prepare(self, digest: str) -> None:
         """Get the version of a new process, or let this process know why it cannot be had."""
+        if digest in self._refused:  # the user may have copied the files since
+            self.shelf.put(tables.REFUSALS, {digest: ""}, replaces=True)
+            self._refused.remove(digest)
         if digest:
-            if self.shelf.text(tables.REFUSALS, digest):
-                self.shelf.put(tables.REFUSALS, {digest: ""}, replaces=True)
             self._once(self._prepare, digest)
 
     async def take(self, like: str) -> str:
@@ -118,8 +120,12 @@ class CodeVersions:
 
     async def obtain(self, digest: str, holder: str = "") -> str:
         """Put a version on the shelf, and return "" or why not. holder: a node that has it."""
-        if self.shelf.has(VERSIONS, digest):
-            return ""
+        while True:
+            with suppress(OSError):  # a lack of file descriptors says nothing about the code
+                if self.shelf.has(VERSIONS, digest):
+                    return ""
+                break
+            await asyncio.sleep(RETRY_S)
         return await asyncio.shield(self._once(self._obtain, digest, holder))
 
     def changed(self, old: str, new: str) -> list[str]:
@@ -169,6 +175,7 @@ class CodeVersions:
         if (why := await self.obtain(digest)) and not self._is_current(digest):
             refusal = f"node {self._node} cannot run this code: {why}"
             self.shelf.put(tables.REFUSALS, {digest: refusal}, replaces=True)
+            self._refused.add(digest)
         elif names := await _call(self._changed_configuration, digest):
             self._say_once(
                 f"the job has begun with another {_some(names)}. If the script reads it, a new "
@@ -292,9 +299,9 @@ class CodeVersions:
         return missing
 
     def _changed_configuration(self, digest: str) -> list[str]:
-        version, names = version_on(self.shelf, digest), []
+        names = []
         with suppress(OSError):  # the working directory may be gone
-            folders = Folders(first_path(self._launch))
+            version, folders = version_on(self.shelf, digest), Folders(first_path(self._launch))
             for name, wanted in version.configuration.items() if version is not None else ():
                 content = read_file(folders.path_of(name), versions.MAX_BYTES)
                 names += [name] if content is not None and checksum(content) != wanted else []
