@@ -22,6 +22,7 @@ import importlib
 import io
 import linecache
 import os
+import runpy
 import sys
 import time
 import traceback
@@ -69,6 +70,7 @@ class ProcessCode:
         self._kept_folders: set[str] = set()
         self._loads: set[tuple[str, str]] = set()  # modules and paths, without those of older calls
         self._loads_of_preamble: set[tuple[str, str]] | None = None
+        self._run: tuple[object, bytes | None] = None, None  # see `_open_code`
         self._set_ups: list[tuple[int, int]] = []  # from when to when this process has set up
         self._set_up_ns: int | None = None  # since when it does so now
 
@@ -80,6 +82,7 @@ class ProcessCode:
         if not self._is_watching:
             self._is_watching = True
             patch(SourceFileLoader, "get_code", self._wrap_get_code)
+            patch(io, "open_code", around(self._open_code))
 
     def begin(self, paths: tuple[str, ...], base: str, digest: str, module: str = "") -> bool:
         """Prepare a new process for the script.
@@ -330,6 +333,17 @@ class ProcessCode:
 
         return get_code
 
+    def _open_code(self, below: Any, path: str) -> Any:
+        """Serve `runpy.run_path`, which opens a file twice from one frame."""
+        caller, (last_caller, source) = sys._getframe(1), self._run
+        if caller.f_globals is not vars(runpy) or path.endswith(".pyc") or is_library(path):
+            return below(path)
+        if caller is last_caller:
+            self._run = None, None
+        elif (source := self.load("run_path", os.path.abspath(path))) is not None:
+            self._run = caller, source
+        return below(path) if source is None else io.BytesIO(source)
+
     def _check_library(self, package: str, path: str) -> None:
         if self._version is None or _times_ns(path)[0] <= self._version.taken_ns:
             return
@@ -375,7 +389,7 @@ class ProcessCode:
         """Give the version to a process that `multiprocessing` starts in a fresh interpreter."""
         data = below(*args, **kwargs)
         own = self._shelf.paths, self._folders.base, self.digest, self._package
-        return {**data, "resilient": _ChildStart(data.get("init_main_from_path"), *own)}
+        return {**data, "resilient": _ChildStart(*own)}
 
 
 CODE = ProcessCode()
@@ -391,14 +405,9 @@ class _ChildStart:
         return _begin_in_child, self._arguments
 
 
-def _begin_in_child(main: str | None, *arguments: Any) -> None:
-    def open_code(below: Any, path: str) -> Any:
-        source = (CODE.loaded.get(path) or CODE.load("__main__", path)) if path == main else None
-        return below(path) if source is None else io.BytesIO(source)
-
+def _begin_in_child(*arguments: Any) -> None:
     CODE.begin(*arguments)
     CODE.end_set_up()
-    patch(io, "open_code", around(open_code))
 
 
 def _spec_of(module: str, file: str, entries: list[str]) -> ModuleSpec | None:

@@ -58,7 +58,8 @@ def replaced() -> list[str]:
 
 def _is_ours(value: Any) -> bool:
     value = value.fget if type(value) is property else value
-    value = value.func if type(value) is functools.partial else value
+    if type(value) is functools.partial:
+        value = getattr(value.func, "__func__", value.func)
     package = value.__globals__.get("__name__", "") if type(value) is FunctionType else ""
     return package.startswith("resilient")
 
