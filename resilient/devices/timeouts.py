@@ -7,6 +7,7 @@ rank for which the others wait, and can spare a rank in a debugger.
 
 from __future__ import annotations
 
+import math
 from datetime import timedelta
 
 from torch.distributed import default_pg_timeout
@@ -37,6 +38,12 @@ def longest_s() -> float:
     of_groups = filter(None, map(timeout_of, process_groups()))
     of_script = filter(_is_of_script, of_groups)
     return max([*(_asked or [default_pg_timeout]), *of_script]).total_seconds()
+
+
+def shortest_of_torch_s() -> float:
+    """Return the shortest timeout of the script's own groups, which torch itself enforces."""
+    of_script = filter(_is_of_script, filter(None, map(timeout_of, process_groups())))
+    return min((timeout.total_seconds() for timeout in of_script), default=math.inf)
 
 
 def _is_of_script(timeout: timedelta) -> bool:

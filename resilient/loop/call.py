@@ -51,6 +51,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
+from resilient.services.waiting import ServiceWaits
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
@@ -94,6 +95,7 @@ class TrainCall:
         self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
         self.monitors = Monitors(context, generation_context, self.steps)
         self.anomalies = Anomalies(context, generation_context, self.steps, device)
+        self.services = ServiceWaits(context, self.steps)
         point = generation_context.resume_point
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
         may_lack = point.is_start and point.kind is ResumeKind.DISK
@@ -705,6 +707,7 @@ class TrainCall:
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
         self.monitors.finish()
+        self.services.finish()
         if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
             self.context.protected.result.end_function()
         self.anomalies.finish()
@@ -726,6 +729,7 @@ class TrainCall:
         self.epochs.close()
         self.result.close()
         self.monitors.close()
+        self.services.close()
         self.anomalies.close()
         if self._checks is not None:
             self._checks.close()

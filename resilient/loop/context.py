@@ -7,8 +7,10 @@ one.
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import torch
 
@@ -108,7 +110,8 @@ class ProcessContext:
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
         repetitions: the steps that `--verify-every` computes twice.
-        resizing_option: see `WorkerSettings`.
+        resizing_option, wait_timeout_s: see `WorkerSettings`.
+        abandoned: the futures that `job.wait` has given up, with their services.
     """
 
     client: AgentConnection
@@ -134,6 +137,8 @@ class ProcessContext:
     fill_record: Record = field(default_factory=dict)
     repetitions: Repetitions = field(default_factory=Repetitions)
     resizing_option: str = ""
+    wait_timeout_s: float = 0.0
+    abandoned: WeakKeyDictionary[Future[Any], str] = field(default_factory=WeakKeyDictionary)
 
     @property
     def page(self) -> Page:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from types import EllipsisType
 from typing import Any, TypeVar
@@ -386,6 +387,27 @@ class Job:
             ConfigError: a value is not a number.
         """
         self._call.log(values)
+
+    def wait(self, future: Future[Result], *, name: str, timeout_s: float | None = None) -> Result:
+        """Wait for something outside the job, such as a server, and return `future.result()`.
+
+        A fault interrupts the wait at once, and leaves the future as it is. The time counts as no
+        hang and no slowness of any rank. An error of the future is raised as it is. If the script
+        does not handle it, the job repeats the step as in any outage, and blames no machine.
+
+        Any rank may wait alone, also in the set-up and in a section. Avoid a long wait between
+        `optimizer.step()` and the next batch, because the rank has no complete step there.
+
+        Args:
+            future: a `concurrent.futures.Future`, such as that of `ThreadPoolExecutor.submit`.
+            name: name of the service. The report shows the time and the errors for each name.
+            timeout_s: limit of this wait in seconds. By default, it is `--outage-timeout`.
+
+        Raises:
+            TimeoutError: the limit has passed. This counts as an error of the service.
+            ConfigError: an argument is wrong, or the caller is another thread or a data worker.
+        """
+        return self._call.services.wait(future, name, timeout_s)
 
     def section(self, name: str, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Mark work between two steps, such as an evaluation that uses collectives.

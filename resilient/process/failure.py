@@ -25,6 +25,7 @@ from resilient.loop import votes
 from resilient.outages import outage_of
 from resilient.patches import around, patch
 from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
+from resilient.services.waiting import service_of
 from resilient.state.moving import transfer
 from resilient.torch_private import gloo, waits
 
@@ -65,6 +66,7 @@ def describe(
         harm,
         in_section,
         reentered,
+        service=service_of(error),
         exit_code=exit_code_of(error.__context__),
         checkpoint=bad_checkpoint_of(error),
         outage=outage_of(error) if harm is Harm.NONE else "",
@@ -114,6 +116,8 @@ def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:
             counts as the error of a collective. The traceback alone does not always show this, for
             example if `work.wait()` or the autograd engine raises the error in C++.
     """
+    if service_of(error):  # a service may be reached through a process group of its own
+        return False
     if isinstance(error, torch.distributed.DistError) or nccl.is_failure(error):
         return True
     if not isinstance(error, RuntimeError):

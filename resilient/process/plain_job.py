@@ -11,8 +11,11 @@ import itertools
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from concurrent import futures
 from contextlib import contextmanager, nullcontext, suppress
 from inspect import signature
+from math import inf
+from threading import TIMEOUT_MAX
 from typing import Any
 
 import msgspec
@@ -195,6 +198,14 @@ class PlainJob:
 
     def log(self, **values: Any) -> None:
         pass
+
+    def wait(self, future: Any, *, name: str, timeout_s: float | None = None) -> Any:
+        if (
+            not future.done()
+            and not futures.wait([future], min(timeout_s or inf, TIMEOUT_MAX)).done
+        ):
+            raise TimeoutError(f"the service {name} has not answered in {timeout_s} s")
+        return future.result()
 
     def stop_requested(self) -> bool:
         return False

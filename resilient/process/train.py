@@ -70,6 +70,7 @@ from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
+from resilient.services.waiting import service_of
 from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
 from resilient.setup.loop_changes import LoopChanges
@@ -496,6 +497,7 @@ class _Worker:
             parallel=parallel,
             trial=read_trial(),
             resizing_option=settings.resizing_option,
+            wait_timeout_s=settings.wait_timeout_s,
             metrics=MetricsLog(settings.metrics_directory, say),
             node_directory=os.path.dirname(client.handover.directory),
         )
@@ -675,9 +677,11 @@ class _Worker:
             # The following lines may wait for the device. Without an abort, the device may wait for
             # a rank that is dead.
             nccl.aborts.begin()
-            harm = harm_of(error, context.device)
+            # The error of a service may be about its own GPU, so only our device is asked then.
+            harm = harm_of(Exception() if service_of(error) else error, context.device)
             is_early = call is None or not call.steps.is_protected
-            is_own = is_early and not client.is_aborted(start.generation) and not outage_of(error)
+            is_outage = outage_of(error) or service_of(error)
+            is_own = is_early and not client.is_aborted(start.generation) and not is_outage
             # Until the first commit, a survivor needs more memory than a new process.
             is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
             may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
@@ -913,7 +917,7 @@ class _Worker:
             harm, reentered: see `ErrorInfo`.
         """
         client, context = self._client, self._context
-        batch = None if call is None else bad_batch_of(error, call.steps)
+        batch = None if call is None or service_of(error) else bad_batch_of(error, call.steps)
         if harm in (Harm.CONTEXT, Harm.HARDWARE):
             self._end_process(start, failure.describe(error, harm, batch=batch), error)
         if harm is Harm.MEMORY:
@@ -964,8 +968,10 @@ class _Worker:
         client.page.act(Activity.WAITING)
 
     def _finding_of(self, call: TrainCall, error: BaseException, harm: Harm) -> ErrorInfo | None:
-        """Return what this rank has found in its numbers, if this is why the call has ended."""
+        """Return what this rank has found, if this is why the call has ended."""
         steps, finding = call.steps, call.steps.finding
+        if finding is None and call.services.cause_of_abort is not None:
+            return failure.describe(call.services.cause_of_abort)
         is_own = harm is Harm.NONE and not self._client.is_aborted(
             call.generation_context.generation
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -45,3 +46,25 @@ class Sight(NamedTuple):
     place: str = ""
     is_in_vote: bool = False
     waits_for_data: bool = False
+
+
+class ServiceUse(NamedTuple):
+    """The calls of `job.wait` with one name so far."""
+
+    num_waits: int = 0
+    num_errors: int = 0
+    waited_s: float = 0.0
+
+    @classmethod
+    def of_all(cls, uses: Collection[ServiceUse]) -> ServiceUse:
+        """Combine several ranks. They wait side by side, so the longest time counts."""
+        num_waits, num_errors, times_s = zip(*uses, strict=True)
+        return cls(sum(num_waits), sum(num_errors), max(times_s))
+
+
+class ServiceWait(NamedTuple):
+    """A call of `job.wait` that is in progress."""
+
+    name: str
+    waited_s: float
+    limit_s: float

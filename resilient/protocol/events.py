@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from resilient.protocol.activity import ServiceUse
 from resilient.protocol.anomalies import Poison, StepSpans, describe_steps
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -292,6 +293,23 @@ class WorkersStill(Message, frozen=True):
     stopped: tuple[Worker, ...] = ()
 
 
+class ServiceAwaited(Message, frozen=True):
+    """A rank has waited for a service, and its step takes long. The node repeats this until
+    ExcuseRanks answers it."""
+
+    generation: int
+
+
+class ServicesUsed(Message, frozen=True):
+    """The sums of `job.wait` on one node, by name. They are only written to the journal.
+
+    source: identifies the agent. The event takes the place of the earlier ones from this source.
+    """
+
+    source: str
+    uses: dict[str, ServiceUse]
+
+
 class StacksRead(Message, frozen=True):
     """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
 
@@ -486,6 +504,8 @@ Event = (
     | CheckpointsInMemory
     | WorkersHung
     | WorkersStill
+    | ServiceAwaited
+    | ServicesUsed
     | StacksRead
     | WorkMeasured
     | WorkerSlow
@@ -582,6 +602,12 @@ class PauseGeneration(Message, frozen=True):
 
     generation: int
     workers: tuple[Worker, ...]
+
+
+class ExcuseRanks(Message, frozen=True):
+    """Let all nodes count the time without progress from now, because a service has taken it."""
+
+    generation: int
 
 
 class DumpStacks(Message, frozen=True):
@@ -815,6 +841,7 @@ Effect = (
     | PublishPlan
     | AbortGeneration
     | PauseGeneration
+    | ExcuseRanks
     | DumpStacks
     | TerminateWorker
     | KillWorker

@@ -4,7 +4,7 @@ The training thread writes the page, and the agent reads it. No messages are nee
 only a few memory writes, and the agent can still read the page if the worker is stopped or never
 releases the GIL. The page is a memfd that the agent holds open, so its content survives the worker.
 
-The page has four parts:
+The page has five parts:
 
 * The *progress words* are the step, the activity, the time of the last progress and similar
   numbers. Each word is written with a single aligned 64-bit store. So a reader may see one word
@@ -13,6 +13,7 @@ The page has four parts:
   it; see process/watcher.py.
 * The *times* of the newest steps say how long the rank has worked, and how long it has waited for
   the other ranks.
+* The *services* are the sums of `job.wait` for each name; see services/waiting.py.
 * The *records* and *areas* keep the small state of the rank at the last steps, such as its random
   number generators. No other rank could provide this state after a fault. The next node has a copy
   of this part; see peer_page.py.
@@ -36,9 +37,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from resilient.protocol.activity import Activity, Sight
+from resilient.protocol.activity import Activity, ServiceUse, ServiceWait, Sight
 
-HEADER_BYTES = 4096
+HEADER_BYTES = 8192
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
 NUM_RECORDS = 4
 NUM_PINS = 4  # further records
@@ -61,6 +62,12 @@ _RECORD_STARTS, _PIN_STARTS = _STARTS[:NUM_RECORDS], _STARTS[NUM_RECORDS:]
 _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
 NUM_READABLE = 24
 """Steps whose times can be read. The others may be overwritten at the same moment."""
+
+# The row of a service has its waits, its errors, its nanoseconds, and then its name.
+_NUM_SERVICES, _WAIT_ROW, _WAIT_MS, _WAIT_LIMIT_MS, _SERVICES = range(512, 517)
+_SERVICE_WORDS, MAX_SERVICES = 3 + _TEXT_BYTES // 8, 24
+OTHER_SERVICES = "(others)"
+"""The name of the row that all services after the first `MAX_SERVICES` share."""
 
 
 class StepTimes(NamedTuple):
@@ -235,6 +242,29 @@ class Page:
         self._words[_WAITS_FOR_DATA] = sight.waits_for_data
         self._words[_LOOKED_NS] = int(1e9 * sight.looked_s)
 
+    def row_of_service(self, name: str) -> int:
+        """Return the row that counts for this service. The first call adds it."""
+        rows = self._service_rows()
+        if name not in rows and len(rows) >= MAX_SERVICES:
+            name = OTHER_SERVICES
+        if name not in rows:
+            rows[name] = _SERVICES + len(rows) * _SERVICE_WORDS
+            self._write_text(8 * (rows[name] + 3), name)
+            self._words[_NUM_SERVICES] = len(rows)  # last, so that nobody reads half a name
+        return rows[name]
+
+    def count_for_service(
+        self, row: int, *, num_waits: int = 0, num_errors: int = 0, waited_ns: int = 0
+    ) -> None:
+        for index, value in enumerate((num_waits, num_errors, waited_ns), row):
+            self._words[index] += value
+
+    def show_wait(self, row: int, waited_s: float, limit_s: float) -> None:
+        """Show the wait for a service that is in progress. With a time of 0, there is none."""
+        self._words[_WAIT_ROW] = row
+        self._words[_WAIT_LIMIT_MS] = int(1e3 * limit_s) if limit_s < 2**50 else 0
+        self._words[_WAIT_MS] = int(1e3 * waited_s)
+
     def _write_text(self, offset: int, text: str) -> None:
         data = text.encode(errors="replace")[: _TEXT_BYTES - 1]
         self._map[offset : offset + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
@@ -322,6 +352,23 @@ class Page:
         times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
         kinds = bool(words[_IS_IN_VOTE]), bool(words[_WAITS_FOR_DATA])
         return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET), *kinds)
+
+    def services(self) -> dict[str, ServiceUse]:
+        words = self._words
+        return {
+            name: ServiceUse(words[row], words[row + 1], words[row + 2] / 1e9)
+            for name, row in self._service_rows().items()
+        }
+
+    def service_wait(self) -> ServiceWait | None:
+        row, waited_ms, limit_ms = self._words[_WAIT_ROW : _WAIT_LIMIT_MS + 1]
+        if not row or not waited_ms:
+            return None
+        return ServiceWait(self._text(8 * (row + 3)), waited_ms / 1e3, limit_ms / 1e3 or math.inf)
+
+    def _service_rows(self) -> dict[str, int]:
+        end = _SERVICES + min(self._words[_NUM_SERVICES], MAX_SERVICES + 1) * _SERVICE_WORDS
+        return {self._text(8 * (row + 3)): row for row in range(_SERVICES, end, _SERVICE_WORDS)}
 
     def _text(self, offset: int) -> str:
         return self._map[offset : offset + _TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")

@@ -77,6 +77,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         arenas_path: the file of the `NodeArenas`. "": the ranks do not use it.
         keeper_path: see `NodeArenas`.
         checks_finite: a state with NaN or new infinities counts as poisoned.
+        wait_timeout_s: the default limit of `job.wait`. 0: there is none.
         new_processes: no process calls the train function twice.
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
@@ -90,6 +91,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     arenas_path: str = ""
     keeper_path: str = ""
     checks_finite: bool = False
+    wait_timeout_s: float = 0.0
     new_processes: bool = False
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()

@@ -177,6 +177,8 @@ def show_effect(effect: ev.Effect) -> str:
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
+        case ev.ExcuseRanks(generation):
+            return f"excuse {generation}"
         case ev.PauseGeneration(generation, workers):
             return f"pause {generation}: {show_workers(workers)}"
         case ev.DumpStacks(workers):

@@ -71,6 +71,7 @@ class _AgentStatus(msgspec.Struct):
     mesh: str = ""
     wait: _AgentWait | None = None
     standby: dict[str, str] = {}
+    awaited: dict[int, str] = {}
 
 
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -189,6 +190,8 @@ def _now_text(now: _AgentStatus) -> str:
         lines.append(f"  rank {rank}: {counted(step, 'step')}, pid {now.pids.get(rank)}")
         if state := now.states.get(rank):
             lines[-1] += f", {state}"
+        if service := now.awaited.get(rank):
+            lines[-1] += f", waits for the service {service}"
         if (age_s := now.last_step_s.get(rank) or 0) >= 1:
             lines[-1] += f", last step {age_s:.0f} s ago"
     return "\n".join(lines)

@@ -49,6 +49,8 @@ class Metrics:
             yield self._gauge("last_step_timestamp_seconds", text, time.time() - min(ages_s))
         if now["work"]:
             yield self._rank_steps(now["work"])
+        if now["services"]:
+            yield from self._services(now["services"])
         if past is None:
             return
         faults = [fault for recovery in past.recoveries for fault in recovery.causes]
@@ -62,6 +64,15 @@ class Metrics:
         if past.effective_ratio is not None:
             text = "Share of the training time that was not lost."
             yield self._gauge("goodput_ratio", text, past.effective_ratio)
+
+    def _services(self, uses: Mapping[str, Mapping[str, float]]) -> Iterator[Any]:
+        for metric, key, text in (
+            ("service_waits", "num_waits", "Calls of job.wait on this node."),
+            ("service_errors", "num_errors", "Errors of job.wait on this node."),
+            ("service_seconds", "waited_s", "Longest time of a rank of this node in job.wait."),
+        ):
+            values = {name: use[key] for name, use in uses.items()}
+            yield self._counter(metric, text, values, "service")
 
     def _rank_steps(self, work: Mapping[int, Mapping[str, float]]) -> Any:
         labels = [*self._labels, "rank", "phase"]

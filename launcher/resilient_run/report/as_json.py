@@ -38,6 +38,7 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         ],
         "recoveries": [_recovery_to_json(stop, summary.began_s) for stop in summary.recoveries],
         "copies": {"disk": summary.persisted_step, "bucket": summary.bucket_step},
+        "services": {name: use._asdict() for name, use in summary.services.items()},
         "health": list(summary.health),
         "skips": [
             {"steps": [*map(list, its.steps)], "reason": its.reason} for its in summary.skips

@@ -33,6 +33,7 @@ import itertools
 from dataclasses import astuple, dataclass, field, replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.activity import ServiceUse
 from resilient.protocol.anomalies import StepSpans, has_steps, joined_steps
 from resilient.protocol.model import (
     NEEDS_RANK,
@@ -160,6 +161,7 @@ class Summary:
         root_cause, collateral: the faults that have ended the job, if it has failed.
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
+        services: the calls of `job.wait` on all ranks, by name.
         skips: the steps whose batches this start of the job leaves out, with the reasons.
         num_steps: newest committed step in the journal. A running job is usually further. For an
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
@@ -192,6 +194,7 @@ class Summary:
     persisted_step: int | None = None
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
+    services: dict[str, ServiceUse] = field(default_factory=dict)
     skips: tuple[ev.SkipSteps, ...] = ()
     startup_s: float | None = None
     training_s: float | None = None
@@ -291,6 +294,7 @@ class Summarizer:
         self.doubted_step = 0  # see `Durable`
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
+        self.services: dict[str, dict[str, ServiceUse]] = {}  # by name and source
         self.skips: list[ev.SkipSteps] = []
         self.outcome: Outcome | None = None
         self.reason = ""
@@ -314,6 +318,8 @@ class Summarizer:
             repetition.step, repetition.is_repetition = event.step, True
         if isinstance(event, ev.WorkerRestored):
             self._note_skips(event.inherited, "an earlier start has decided this")
+        if isinstance(event, ev.ServicesUsed):
+            self._note_services(event)
         self._note(event, record)
         self._count_steps(event, now_s)
         for effect in record.effects:
@@ -380,6 +386,12 @@ class Summarizer:
                 slot = "" if event.slot is None else f", local rank {event.slot}"
                 found = event.text.removeprefix(f"{event.name}: ")
                 self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
+
+    def _note_services(self, event: ev.ServicesUsed) -> None:
+        for name, use in event.uses.items():
+            by_source = self.services.setdefault(name, {})
+            # Two reports may overtake each other.
+            by_source[event.source] = max(use, by_source.get(event.source, use))
 
     def _take_over(self, inputs: FailoverInputs, now_s: float) -> None:
         """Begin with the state of a new leader. The journal of another node has what was before."""
@@ -589,6 +601,10 @@ class Summarizer:
             persisted_step=reader.persisted_step,
             bucket_step=reader.bucket_step,
             health=tuple(reader.health),
+            services={
+                name: ServiceUse.of_all(uses.values())
+                for name, uses in sorted(self.services.items())
+            },
             skips=tuple(reader.skips),
             startup_s=startup_s,
             training_s=training_s,

@@ -101,6 +101,11 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
             f"steps computed twice to verify them: {len(times_s)}, in {duration(sum(times_s))}"
         )
     lines += _mesh_lines(summary.meshes)
+    lines += [
+        f"service {name}: {duration(use.waited_s)} in {counted(use.num_waits, 'wait')}, "
+        f"{counted(use.num_errors, 'error')}"
+        for name, use in summary.services.items()
+    ]
     lines += [skip.text for skip in summary.skips]
     lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
     lines += _tail(summary, checkpoint_dir)

@@ -55,6 +55,7 @@ from resilient_run.workers.peer_pages import PeerPages
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 from resilient_run.workers.rank_pages import RankPages
 from resilient_run.workers.rehearsals import Rehearsals
+from resilient_run.workers.services import NodeServices
 from resilient_run.zygote import scratch
 from resilient_run.zygote import zygote as zg
 
@@ -146,6 +147,7 @@ class WorkerPool:
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self._pages_given = -1, -1  # the attempt and the step; see `_persist`
         self.work = WorkSummary()
+        self.services = NodeServices(options.node)
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
         self._errors: dict[Worker, tuple[str, str]] = {}  # their types and lines, in that one
@@ -167,6 +169,7 @@ class WorkerPool:
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             ev.AbortGeneration: self._abort_generation,
             ev.PauseGeneration: self._pause_generation,
+            ev.ExcuseRanks: lambda effect: self.detector.excuse(effect.generation),
             ev.DumpStacks: self._dump_stacks,
             ev.TerminateWorker: self._terminate,
             ev.KillWorker: self._kill,
@@ -371,11 +374,13 @@ class WorkerPool:
                 self._send(worker, wire.MayPersist(allowed))
 
     def _close_workers(self, effect: ev.Close) -> None:
+        self._report_services()
         for worker in effect.workers:
             self._send(worker, wire.ReturnFromMain())
         self.detector.close(time.monotonic())
 
     def _stop_workers(self, effect: ev.Stop) -> None:
+        self._report_services()
         code = exit_code(effect.outcome, None, None)
         repeating = self._with_repeated_error(effect.workers)
         for worker in effect.workers:
@@ -449,7 +454,9 @@ class WorkerPool:
                 )
         now_s = time.monotonic()
         suspects = [m.worker for m in members if m.rank in self._hung_ranks]
-        self.detector.watch(plan.generation, [m.worker for m in members], now_s, suspects=suspects)
+        turn = members[0].rank / plan.world_size if members and plan.num_nodes > 1 else None
+        workers = [member.worker for member in members]
+        self.detector.watch(plan.generation, workers, now_s, suspects=suspects, turn=turn)
         self._hung_ranks, self._errors = set(), {}
         self._steps_read = {member.rank: plan.resume_point.step for member in members}
         self.work.begin(self._steps_read)
@@ -626,6 +633,7 @@ class WorkerPool:
         self._distrust_arenas(process.pid if status == -signal.SIGBUS else None)
         if event.in_rehearsal:
             self.rehearsals.note_death()
+        self._count_services(process)
         self.injected.on_exit(process.page)
         self.rank_pages.on_exit(worker, process.page)
         process.close()
@@ -836,7 +844,10 @@ class WorkerPool:
             self._say(_long_work_text(findings.long_work, self.plan))
         if findings.hung is not None:
             self._see(probe.with_stopped(findings.hung, self.processes))
+        if findings.awaited is not None:
+            self._see(findings.awaited)
         self._measure_work()
+        self._watch_services()
         self.injected.observe(process.page for process in self.processes.values())
         self.writer.poll()
         if self.plan is not None and not self._trains(self.plan):
@@ -846,6 +857,29 @@ class WorkerPool:
         """Return whether this node has a living rank in this generation, which is not aborted."""
         has_rank = any(member.worker in self.processes for member in self._local_members(plan))
         return has_rank and plan.generation > self._aborted_generation
+
+    def _count_services(self, *processes: WorkerProcess) -> None:
+        for process in processes:
+            if process.slot is not None:
+                self.services.add(process.worker, process.slot.local_rank, process.page.services())
+
+    def _watch_services(self) -> None:
+        """Read how the ranks wait for services, and name the long waits."""
+        if self.plan is None or not (members := self._local_members(self.plan)):
+            return
+        living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
+        self._count_services(*living.values())
+        waits = {rank: process.page.service_wait() for rank, process in living.items()}
+        for line in self.services.note_waits({rank: wait for rank, wait in waits.items() if wait}):
+            self._say(f"step {self.newest_step}: {line}")
+        if used := self.services.take_if_due(self.plan, members[0].rank, time.monotonic()):
+            self._see(used)
+
+    def _report_services(self) -> None:
+        """Report the final sums, while the leader still waits for the workers to end."""
+        self._count_services(*self.processes.values())
+        if used := self.services.take():
+            self._see(used)
 
     def _measure_work(self) -> None:
         """Read how long the ranks have worked in their newest steps."""
@@ -925,6 +959,8 @@ class WorkerPool:
                 rank: {"data": work.data_s, "compute": work.compute_s, "wait": work.wait_s}
                 for rank, work in self.work.newest.items()
             },
+            "services": {name: use._asdict() for name, use in self.services.uses.items()},
+            "awaited": {rank: wait.name for rank, wait in self.services.waits.items()},
             "recoveries": self.num_entered,
             "spares": sum(1 for process in self.processes.values() if process.slot is None),
             "pids": {rank: process.pid for rank, process in living.items()},

@@ -617,6 +617,17 @@ class Conformance:
 
         self.run_with(1, test)
 
+    def test_an_order_can_replace_another_one(self) -> None:
+        async def test(agents: Agents) -> None:
+            agent, lease = agents.of[0], agents.leases[0]
+            term = await agents.campaign(0)
+            last = rdzv.Ordered(term, 3, (ev.ExcuseRanks(0),), replaces=1)
+            for record in (order(term, 1), order(term, 2), last):
+                await agent.write(lease, term, record)
+            assert (await take(agent.watch(), 4))[2:] == [order(term, 2), last]
+
+        self.run_with(1, test)
+
     def test_orders_of_the_last_leader_are_kept_for_the_next(self) -> None:
         async def test(agents: Agents) -> None:
             (first, second), (mine, theirs) = agents.of, agents.leases

@@ -28,6 +28,7 @@ class Bench:
         self.timeout_s = d.TORCH_TIMEOUT_S
         self.waiting: tuple[Worker, ...] = ()  # they are in one wait since their last progress
         self.debugged: tuple[Worker, ...] = ()
+        self.num_requests = 0  # for an excuse
         self.detector.watch(0, workers, self.now_s, managed=managed)
 
     def set(self, worker: Worker, **changes: object) -> None:
@@ -47,6 +48,7 @@ class Bench:
         found = self.detector.observe(map(self._watched, self.pulses.values()), self.now_s)
         self.stills += [(self.now_s, found.still)] if found.still else []
         self.long_works += [found.long_work] if found.long_work else []
+        self.num_requests += found.awaited is not None
         if found.pace:
             self.paces.append(found.pace.usual_step_s)
         return found.hung
@@ -523,3 +525,48 @@ class TestUnmodified:
             bench.set(A, ticks=bench.pulses[A].ticks + 1)
             bench.look()
         assert bench.paces == [pytest.approx(2.0)]
+
+
+# ---------------------------------------------------------------- services
+
+
+def training_node(turn: float | None) -> Bench:
+    bench = Bench(A, B, hang_timeout_s=10.0)
+    bench.detector.watch(0, (A, B), bench.now_s, turn=turn)
+    bench.enter(A, B)
+    bench.train(A, B, num_steps=3, step_s=0.2)
+    return bench
+
+
+def wait_for_service(bench: Bench) -> d.WorkersHung | None:
+    """Let worker A wait for one poll."""
+    bench.pulses[A] = replace(bench.pulses[A], service_s=bench.pulses[A].service_s + POLL_S)
+    return bench.wait(POLL_S)
+
+
+def test_a_wait_for_a_service_excuses_all_nodes_and_only_the_first_one_asks() -> None:
+    nodes = first, second, third = [training_node(turn) for turn in (0.0, 0.3, 0.6)]
+    for _ in range(290):
+        num_before = first.num_requests
+        assert not (wait_for_service(first) or wait_for_service(second) or third.wait(POLL_S))
+        for node in nodes if first.num_requests > num_before else ():
+            node.detector.excuse(0)
+    assert [node.num_requests for node in nodes] == [14, 0, 0]
+    assert all(node.wait(10.5) for node in nodes), "a hang after the wait is found"
+    assert first.num_requests > 16, "a request without an answer is repeated"
+
+
+def test_a_wait_for_a_service_excuses_no_stopped_process() -> None:
+    bench = training_node(None)
+    bench.set(B, is_stopped=True)
+    (hung,) = filter(None, [wait_for_service(bench) for _ in range(110)])
+    assert hung.workers == (B,) and not bench.num_requests
+
+
+def test_short_steps_with_waits_need_no_excuse() -> None:
+    bench = training_node(0.0)
+    for _ in range(20):
+        wait_for_service(bench)
+        bench.train(A, B, num_steps=1, step_s=1.0)
+    bench.train(A, B, num_steps=1, step_s=1.0)
+    assert bench.wait(10.5) and not bench.num_requests

@@ -196,6 +196,7 @@ EFFECTS: list[ev.Effect] = [
     ev.AnnouncePlan(PLAN),
     ev.AbortGeneration(1, (Worker("n0", 0),), "why"),
     ev.PauseGeneration(1, (Worker("n0", 0),)),
+    ev.ExcuseRanks(1),
     ev.DumpStacks((Worker("n0", 0),)),
     ev.TerminateWorker(Worker("n0", 0)),
     ev.KillWorker(Worker("n0", 0), "why"),

@@ -13,6 +13,11 @@ Nothing hangs while a rank is in a debugger. Where only the runtime makes a rank
 at least for the default of torch. The leader decides about the preamble (job/late_workers.py), so a
 node only reports which of its workers are stopped or debugged there.
 
+A wait for a service (`job.wait`) counts as progress of all ranks that no signal has stopped,
+because any of them may wait for this one. A node sees the waits of its own ranks. If such a step
+takes long, the node asks the leader to *excuse* the ranks of all nodes. The nodes ask one after the
+other, so the answer to the first one usually makes the other requests unnecessary.
+
 Only time that the agent has *observed* counts against a worker. Between two observations, at most
 `QUANTUM_S` is added to the time without progress of each worker, however long the pause was. So if
 the agent itself was suspended or got no CPU time, all deadlines move by this time, and a pause of
@@ -52,7 +57,7 @@ from statistics import median
 from typing import NamedTuple
 
 from resilient.protocol.activity import QUANTUM_S, Activity, Sight
-from resilient.protocol.events import PaceMeasured, WorkersHung, WorkersStill
+from resilient.protocol.events import PaceMeasured, ServiceAwaited, WorkersHung, WorkersStill
 from resilient.protocol.model import START_S, TORCH_TIMEOUT_S, Worker
 
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
@@ -65,6 +70,7 @@ PACE_FACTOR = 2.0  # report the step time if it has changed by more than this fa
 FIRST_STEP_S = 300.0
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
+EXCUSE_AFTER = 0.2  # the part of the shortest limit after which the first node asks for an excuse
 EPSILON_S = 1e-9
 
 
@@ -108,6 +114,7 @@ class Pulse:
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
+        service_s: all time that it has waited for services.
     """
 
     worker: Worker
@@ -121,6 +128,7 @@ class Pulse:
     ticks: int = 0
     is_stopped: bool = False
     sight: Sight = _UNSEEN
+    service_s: float = 0.0
 
 
 class LongWork(NamedTuple):
@@ -140,6 +148,7 @@ class Findings(NamedTuple):
     pace: PaceMeasured | None = None
     still: WorkersStill | None = None
     long_work: LongWork | None = None
+    awaited: ServiceAwaited | None = None
 
 
 @dataclass
@@ -215,6 +224,10 @@ class Detector:
         self._stopped_at_s: dict[Worker, float] = {}  # in the preamble, in observed time
         self._reported_still: tuple[object, float] = None, 0.0  # which workers, and when
         self._longest_work_s = 0.0  # the longest work that was reported to the user
+        self._shortest_s = min(shortest, FLOOR_S)  # of the limits that a rank may have
+        self._turn: float | None = None
+        self._awaited_step: int | None = None  # of the newest wait that has no excuse yet
+        self._quiet_since_s = 0.0  # the last commit or excuse, in observed time
 
     # ------------------------------------------------------------ what is watched
 
@@ -226,6 +239,7 @@ class Detector:
         *,
         managed: bool = True,
         suspects: Iterable[Worker] = (),
+        turn: float | None = None,
     ) -> None:
         """Watch these workers from now on. They were told to enter this generation, or to start an
         unmodified script.
@@ -233,7 +247,9 @@ class Detector:
         Args:
             managed: the script is a managed script.
             suspects: the workers whose ranks began a hang in the last generation.
+            turn: the place of this node among all, from 0 to 1. None: there is no other node.
         """
+        self._turn, self._awaited_step, self._quiet_since_s = turn, None, self._observed_s
         self._generation = generation
         self._members, self._suspects = frozenset(workers), frozenset(suspects)
         self._managed = managed
@@ -257,6 +273,17 @@ class Detector:
         time limits for what follows."""
         self._members = frozenset()
         self._watched = {}
+
+    def excuse(self, generation: int) -> None:
+        """Carry out `ExcuseRanks`."""
+        if generation == self._generation:
+            self._count_as_progress()
+            self._awaited_step, self._quiet_since_s = None, self._observed_s
+
+    def _count_as_progress(self) -> None:
+        for known in self._watched.values():
+            if not known.pulse.is_stopped:
+                known.moved_at_s = self._observed_s
 
     # ------------------------------------------------------------ what is known
 
@@ -287,6 +314,7 @@ class Detector:
                 of two.
             still: the workers that stand still. They are reported again every `REPEAT_S`.
             long_work: work that takes twice as long as any that was reported before.
+            awaited: the request for an excuse.
         """
         gap_s = 0.0 if self._last_s is None else max(0.0, now_s - self._last_s)
         counted_s = min(gap_s, self._quantum_s)
@@ -307,7 +335,22 @@ class Detector:
                 known.moved_at_s, known.is_unusual = self._observed_s, True
         cases = [case for pulse in members if (case := self._case(pulse, now_s))]
         still = self._still(cases, debugged, self._stopped_in_preamble(pulses), now_s)
-        return Findings(self._verdict(cases, now_s), self._pace(), still, self._long_work(cases))
+        hung, awaited = self._verdict(cases, now_s), self._ask_for_excuse(members)
+        return Findings(hung, self._pace(), still, self._long_work(cases), awaited)
+
+    def _ask_for_excuse(self, members: list[Pulse]) -> ServiceAwaited | None:
+        if self._awaited_step is None or self._turn is None or not members:
+            return None
+        if min(pulse.step for pulse in members) > self._awaited_step + 1:
+            return None  # every rank of the job has made progress since that wait
+        limit_s = min(self._shortest_s, *(pulse.section_timeout_s or inf for pulse in members))
+        first_s = EXCUSE_AFTER * limit_s
+        # The first node gets a lead, in which the answer can arrive.
+        after_s = first_s * (1.5 + self._turn / 2) if self._turn else first_s
+        if self._observed_s < self._quiet_since_s + after_s:
+            return None
+        self._quiet_since_s = self._observed_s - after_s + first_s  # the request may be lost
+        return ServiceAwaited(self._generation)
 
     def _stopped_in_preamble(self, pulses: list[Pulse]) -> tuple[Worker, ...]:
         """Return the workers that have been stopped in their preamble for the learned time."""
@@ -335,6 +378,10 @@ class Detector:
         if pulse.commit_s != before.commit_s or pulse.ticks != before.ticks:
             self._measure(known, pulse)
             known.is_unusual = False
+            self._quiet_since_s = self._observed_s
+        if pulse.service_s != before.service_s:
+            self._count_as_progress()
+            self._awaited_step = pulse.step
         known.is_unusual |= pulse.activity is Activity.SECTION
         known.pulse = pulse
 

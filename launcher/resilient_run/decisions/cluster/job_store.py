@@ -366,6 +366,8 @@ class JobStore:
                 if key <= self._newest_order:
                     return  # this order was written before, and a plan has deleted it since
                 self._newest_order = key
+                if record.replaces:
+                    self._delete_order(record.term, record.replaces)
                 self._orders.append(record)
             case Closed():
                 self.closed = record
@@ -374,6 +376,13 @@ class JobStore:
             waiting, self._candidates = self._candidates, []
             for candidacy in waiting:
                 candidacy.answer(RendezvousClosed(self.closed.reason))
+
+    def _delete_order(self, term: int, number: int) -> None:
+        for index, order in enumerate(self._orders):
+            if (order.term, order.number) == (term, number):
+                del self._orders[index]
+                self._num_older -= index < self._num_older
+                return
 
     def _check_follows(self, generation: int) -> None:
         last = self.published.plan.generation if self.published is not None else None

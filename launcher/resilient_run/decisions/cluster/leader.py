@@ -80,6 +80,7 @@ class LeaderState(Struct, frozen=True):
             written.
         retry_s: when to write the first record again.
         queued_s: since when the queue has not been empty.
+        last_excuse: the number of the newest order with `ExcuseRanks`, or 0.
         listen_until_s: how long to wait for the reports of the nodes.
         echo: the number of the empty order that the leader waits to read; 0 if there is none.
         has_echo: it has read this order, so the time limit of the ranks may pass.
@@ -107,6 +108,7 @@ class LeaderState(Struct, frozen=True):
     queued_s: float | None = None
     listen_until_s: float | None = None
     num_orders: int = 0
+    last_excuse: int = 0
     wake_s: float | None = None
     echo: int = 0
     has_echo: bool = False
@@ -323,6 +325,8 @@ class _Turn:
                     pass  # it is only for the journal and the console
                 case ev.ListMachine() | ev.ClearMachine() | ev.CountFault():
                     pass  # the agent of the leader writes it to the machine file
+                case ev.ExcuseRanks():
+                    self.excuse(effect)
                 case _:
                     orders.append(effect)
         self.order(orders)
@@ -361,6 +365,12 @@ class _Turn:
             incarnations = {node: known[node].incarnation for node in concerned}
             self.set(num_orders=number)
             self.write(ch.Ordered(self.state.term, number, some, incarnations))
+
+    def excuse(self, effect: ev.ExcuseRanks) -> None:
+        """Write an excuse in place of the last one, because a healthy job may need any number."""
+        number, last = self.state.num_orders + 1, self.state.last_excuse
+        self.set(num_orders=number, last_excuse=number)
+        self.write(ch.Ordered(self.state.term, number, (effect,), replaces=last))
 
     def write(self, record: Record) -> None:
         """Add a record to those that must be written."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from resilient.protocol.events import Effect, Event, Message
+from resilient.protocol.events import Effect, Event, ExcuseRanks, Message
 from resilient.protocol.model import Fault, Outcome, Plan
 from resilient_run.decisions.state import Durable
 
@@ -91,6 +91,7 @@ class Ordered(Message, frozen=True):
             restarted under the same name ignores orders to its predecessor.
         managed: the script has a train function. This is written once, before the first plan, for
             later leaders.
+        replaces: the number of an order of this term that the rendezvous deletes, or 0.
     """
 
     term: int
@@ -98,6 +99,12 @@ class Ordered(Message, frozen=True):
     effects: tuple[Effect, ...]
     incarnations: Mapping[str, int] = {}
     managed: bool = False
+    replaces: int = 0
+
+    @property
+    def is_excuse(self) -> bool:
+        """Whether the order is only an `ExcuseRanks`. It concerns every node, and names none."""
+        return len(self.effects) == 1 and isinstance(self.effects[0], ExcuseRanks)
 
 
 class Closed(Message, frozen=True):

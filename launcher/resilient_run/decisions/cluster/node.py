@@ -76,7 +76,15 @@ GATHER_PER_NODE_S = 100e-6
 """The longest time that the report of a rank waits for those of the other ranks on its node, for
 each other node of the plan. With 1,000 nodes, this is 0.1 s."""
 
-_ADVICE = (ev.PaceMeasured, ev.WorkMeasured, ev.WorkersStill, ev.TimePassed, ev.ReleaseRequested)
+_ADVICE = (
+    ev.ServiceAwaited,
+    ev.ServicesUsed,
+    ev.PaceMeasured,
+    ev.WorkMeasured,
+    ev.WorkersStill,
+    ev.TimePassed,
+    ev.ReleaseRequested,
+)
 """Events that are sent once. Losing one does not change any decision, or its source repeats it."""
 
 _FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
@@ -438,6 +446,8 @@ def _ordered(state: NodeState, change: ch.Ordered, now_s: float) -> _Result:
     for effect in change.effects:
         if isinstance(effect, ev.AnnouncePlan):  # a later incarnation of this node needs it, too
             state = state.with_plans(announced=effect.plan)
+    if change.is_excuse:
+        return state, [nm.CarryOut(change.effects[0])], ""
     meant = change.incarnations.get(state.config.node)
     if meant is None or meant != state.lease.incarnation:
         return state, [], "the order does not concern this node"

@@ -958,6 +958,9 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
     ev.WorkersStill: _row(
         late_workers.note_still, _still, _still,  late_workers.note_still, _still, _no),
+    ev.ServiceAwaited: _row(
+        _no,          stalls.excuse, _no,         _no,          stalls.excuse, _no),
+    ev.ServicesUsed: _always(_no),
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
     ev.WorkMeasured: _always(_no),

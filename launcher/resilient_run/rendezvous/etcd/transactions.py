@@ -350,6 +350,8 @@ class Transactions:
                     return  # the order was written by an earlier attempt
             if isinstance(record, Published) and before is not None:
                 also = self._older_orders(before.mod_revision, deadline_s)
+            elif isinstance(record, Ordered) and record.replaces:
+                also = [etcd.Delete(self._keys.order(record.term, record.replaces))]
             elif isinstance(record, Closed):
                 also = [etcd.Delete(self._keys.leader)]  # this ends the wait of all campaigns
                 if self._remember_s and record.outcome is Outcome.DONE:

@@ -1,0 +1,95 @@
+"""`job.wait` in a process without an agent."""
+
+from __future__ import annotations
+
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+
+import pytest
+import torch
+
+from resilient.errors import ConfigError, Interrupted
+from resilient.process import failure
+from resilient.process.plain_job import PlainJob
+from resilient.protocol.page import MAX_SERVICES, OTHER_SERVICES
+from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
+from tests.support.waiting import wait_until
+
+
+def answered(value: object = 7) -> Future:
+    future: Future = Future()
+    (future.set_exception if isinstance(value, Exception) else future.set_result)(value)
+    return future
+
+
+def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
+    process, error, cancelled = Process(), torch.distributed.DistError("of the engine"), Future()
+    cancelled.cancel()
+    with process.enter() as job:
+        assert job.wait(answered(), name="a") == PlainJob.wait(job, answered(), name="a") == 7
+        with pytest.raises(RuntimeError) as raised:
+            job.wait(answered(error), name="a")
+        with pytest.raises(CancelledError):
+            job.wait(cancelled, name="a")
+        with pytest.raises(TimeoutError) as late:
+            job.wait(Future(), name="b", timeout_s=0.01)
+    assert raised.value is error and not failure.is_in_collective(error, True)
+    wrapped = KeyError()
+    wrapped.__cause__ = error
+    errors = error, wrapped, late.value, KeyError()
+    assert [failure.describe(one).service for one in errors] == ["a", "a", "b", ""]
+    assert process.context.page.services()["a"] == (3, 2, 0.0)
+    assert process.context.page.service_wait() is None
+
+
+def test_an_abort_ends_the_wait_and_keeps_the_step_and_the_future() -> None:
+    process, future = Process(), Future()
+    with process.enter() as job, ThreadPoolExecutor() as pool:
+        begin_training(job, torch.nn.Linear(4, 1))
+        begun = pool.submit(wait_until, process.context.page.service_wait, "the wait")
+        begun.add_done_callback(lambda _: process.abort())
+        with pytest.raises(Interrupted):
+            job.wait(future, name="a")
+        assert process.steps_offered() == [1] and not future.done()
+    assert process.context.page.services()["a"].num_errors == 0
+
+
+def test_a_rank_without_checkpoints_completes_a_step_that_it_has_made() -> None:
+    process, model = Process(), torch.nn.Linear(4, 1)
+    with process.enter() as job, ThreadPoolExecutor() as pool:
+        train_on(DATA, model, begin_training(job, model))
+        process.abort()
+        job.wait(pool.submit(wait_until, process.context.page.service_wait, "the wait"), name="a")
+        with pytest.raises(Interrupted):
+            job.commit()
+        assert process.steps_offered() == [2]
+
+
+def test_the_time_is_no_work_of_the_rank() -> None:
+    process = Process(world_size=2)
+    page = process.context.page
+    with process.enter() as job:
+        clock = job._call.steps.clock
+        clock.commit(1)
+        with pytest.raises(TimeoutError):
+            job.wait(Future(), name="a", timeout_s=0.01)
+        assert clock.begin_wait(), "the rank works again"
+        clock.commit(2)
+    page.commit(2)
+    assert page.step_times(1)[0].wait_ns >= 1e9 * page.services()["a"].waited_s > 0
+
+
+def test_too_many_names_share_one_row() -> None:
+    process = Process()
+    with process.enter() as job:
+        for number in range(MAX_SERVICES + 5):
+            job.wait(answered(), name=f"{number:100}")
+    assert process.context.page.services()[OTHER_SERVICES].num_waits == 5
+
+
+def test_wrong_calls_are_refused() -> None:
+    with Process().enter() as job, ThreadPoolExecutor() as pool:
+        for wrong in ({"future": 7}, {"name": ""}, {"name": "a\n"}, {"name": 1}, {"timeout_s": 0}):
+            with pytest.raises(ConfigError, match=r"job\.wait"):
+                job.wait(**{"future": answered(), "name": "a", **wrong})
+        with pytest.raises(ConfigError, match="only the thread"):
+            pool.submit(job.wait, answered(), name="a").result()
