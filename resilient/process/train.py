@@ -971,7 +971,8 @@ class _Worker:
         """Return what this rank has found, if this is why the call has ended."""
         steps, finding = call.steps, call.steps.finding
         if finding is None and call.services.cause_of_abort is not None:
-            return failure.describe(call.services.cause_of_abort)
+            info = failure.describe(call.services.cause_of_abort)
+            return replace(info, frame=failure.describe(error).frame)
         is_own = harm is Harm.NONE and not self._client.is_aborted(
             call.generation_context.generation
         )

@@ -117,7 +117,7 @@ class ServiceWaits:
         except (Interrupted, TimeoutError) as error:
             self._abandon(future, name)
             if isinstance(error, Interrupted):
-                self._explain_abort(name, waited_s)
+                self._explain_abort(name, row, waited_s)
             raise
         finally:
             page.show_wait(row, 0.0, math.inf)
@@ -136,7 +136,7 @@ class ServiceWaits:
         self._patches.close()
         patch(futures.ThreadPoolExecutor, "shutdown", around(shutdown), until=self._patches)
 
-    def _explain_abort(self, name: str, waited_s: float) -> None:
+    def _explain_abort(self, name: str, row: int, waited_s: float) -> None:
         """Take the blame for a timeout of torch, and say if the wait costs the state."""
         # The other ranks may have entered their collective before this wait began.
         if waited_s >= (timeout_s := timeouts.shortest_of_torch_s()) / 2:
@@ -145,6 +145,7 @@ class ServiceWaits:
                 f"the script has a timeout of {timeout_s:g} s"
             )
             vars(self.cause_of_abort)[_SERVICE] = name
+            self._context.page.count_for_service(row, num_errors=1)
         if self._steps.is_made and self._steps.optimizers:
             say(
                 f"the wait for the service {name} was interrupted between optimizer.step() and the "

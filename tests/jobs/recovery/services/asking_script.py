@@ -43,7 +43,7 @@ def build(ask):
 
 def train_on(number, model, optimizer):
     optimizer.zero_grad()
-    model(torch.rand(4) * number).square().sum().backward()
+    model(torch.rand(2, 4) * number).square().sum().backward()
     optimizer.step()
 
 

@@ -105,7 +105,7 @@ def test_a_stop_and_the_limit_both_save_the_step_before_the_wait(launch, server,
     run = job.wait()
     assert run.code == 75 and "step 3 is on disk" in run.stderr, run.text()
     run = start("--outage-timeout=2", "--shutdown-timeout=12").wait()
-    assert run.code != 0 and "step 5 is on disk" in run.stderr, run.text()
+    assert run.code == 74 and "step 5 is on disk" in run.stderr, run.text()
     assert "rank 1 has waited for the service reward" in run.stderr, run.text()
     assert "the service reward has not answered in 2 s" in run.stderr, run.text()
     assert_nobody_blamed(run)
@@ -142,4 +142,5 @@ def test_the_timeout_of_a_group_of_the_script_counts_against_the_service(launch,
     run = job.wait()
     causes = [line["cause"]["error"].get("service") for line in run.journal if "cause" in line]
     assert run.code == 0 and causes.count("reward") == 2, run.text()
+    assert " waits, 2 errors" in run.stderr, run.text()
     assert_plain_weights(run.stdout, server)
