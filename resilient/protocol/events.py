@@ -307,7 +307,7 @@ class ServicesUsed(Message, frozen=True):
     """
 
     source: str
-    uses: dict[str, ServiceUse]
+    uses: tuple[tuple[str, ServiceUse], ...]
 
 
 class StacksRead(Message, frozen=True):

@@ -388,7 +388,7 @@ class Summarizer:
                 self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
 
     def _note_services(self, event: ev.ServicesUsed) -> None:
-        for name, use in event.uses.items():
+        for name, use in event.uses:
             by_source = self.services.setdefault(name, {})
             # Two reports may overtake each other.
             by_source[event.source] = max(use, by_source.get(event.source, use))

@@ -68,7 +68,7 @@ class NodeServices:
     def take(self) -> ServicesUsed | None:
         """Return the report for the leader, unless no rank has ever waited."""
         self._reported = self.uses
-        return ServicesUsed(self._source, self._reported) if self._reported else None
+        return ServicesUsed(self._source, tuple(self._reported.items())) if self._reported else None
 
     def note_waits(self, waits: Mapping[int, ServiceWait]) -> list[str]:
         """Note the waits in progress, and return a line for each service that takes long.

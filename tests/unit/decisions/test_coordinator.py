@@ -60,7 +60,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkersHung(0, (W0, W1), 5, 0.0),
         ev.WorkersStill(0, (W0, W1), 5, 30.0),
         ev.ServiceAwaited(0),
-        ev.ServicesUsed("n0/1", {"reward": ServiceUse(3, 1, 0.5)}),
+        ev.ServicesUsed("n0/1", (("reward", ServiceUse(3, 1, 0.5)),)),
         ev.StacksRead(0, (RankStack(0, "load", "data.py:7"),)),
         ev.WorkMeasured("n0", 0, (ev.RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0),)),
         ev.WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),
