@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from resilient.protocol import events as ev
+from resilient.protocol.activity import ServiceUse
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Config,
@@ -197,6 +198,8 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(args)
     if issubclass(hint, enum.Enum):
         return st.sampled_from(hint)
+    if hint is ServiceUse:
+        return st.builds(hint, _any(int), _any(int), _any(float))
     assert issubclass(hint, msgspec.Struct), hint
     hints = get_type_hints(hint)
     return st.builds(hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)})
