@@ -175,8 +175,8 @@ MUTANTS = {
     ),
     "the optimizer steps after a failed exchange": Mutant(
         "resilient/loop/steps.py",
-        old="_ABORT_WAIT_S)\n            self.check()",
-        new="_ABORT_WAIT_S)",
+        old="_ABORT_WAIT_S)\n            self.check()\n            self.others",
+        new="_ABORT_WAIT_S)\n            self.others",
         killer=STEPS + "test_a_script_that_catches_the_error_of_an_exchange_cannot_step",
     ),
     "the code before the batches changes the modules twice": Mutant(
