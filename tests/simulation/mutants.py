@@ -415,7 +415,7 @@ def new_leader_reads_no_orders(
     return right(config, replace(inputs, newest_worker=-1), now_s)
 
 
-@mistake((failover, "resume"), seed=44)
+@mistake((failover, "resume"), seed=71)
 def new_leader_reads_no_reports(
     right: Callable[..., failover.Resumed], config: Any, inputs: Any, now_s: float
 ) -> failover.Resumed:
@@ -444,7 +444,7 @@ def gives_an_excluded_slot_a_rank(
     return right(replace(state, excluded=frozenset()), **keywords)
 
 
-@mistake((transitions, "slots_of"), (orders, "slots_of"), (standby, "slots_of"), seed=21)
+@mistake((transitions, "slots_of"), (orders, "slots_of"), (standby, "slots_of"), seed=5)
 def fills_excluded_slots(
     right: Callable[..., Iterator[Slot]], state: JobState, name: str
 ) -> Iterator[Slot]:
@@ -615,7 +615,7 @@ def kills_who_came_out(right: Callable[..., None], draft: DecisionDraft, inside:
     right(draft, roster.alive & ~roster.killed)
 
 
-@mistake((transitions, "judge"), seed=46)
+@mistake((transitions, "judge"), seed=62)
 def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -> FaultVerdict:
     """The first occurrence of an error counts as a repetition in a new process."""
     cause = policy.root_cause(state.recovery.faults)
@@ -731,7 +731,7 @@ def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords
 @mistake(
     (coordinator.TABLE[ev.CheckpointsInMemory], Phase.STOPPING),
     (coordinator.TABLE[ev.CheckpointsInMemory], Phase.RUNNING),
-    seed=4,
+    seed=9,
     **_MESH,
 )
 def forgets_the_peer_checkpoints(
@@ -800,7 +800,7 @@ def pauses_until_the_end(
         draft.set_ending(retry_s=draft.state.ending.by_s)
 
 
-@mistake((ending, "_last_step"), seed=6, memory_steps=4, **_DISK)
+@mistake((ending, "_last_step"), seed=7, memory_steps=4, **_DISK)
 def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobState, _: Any) -> Any:
     """If the ranks die during a stop, the job does not write the memory checkpoint."""
     return right(state, ())
@@ -1130,7 +1130,7 @@ def skips_without_a_comparison(
     return verdict if draft.state.config.skips_nan else right(draft, verdict, finding)
 
 
-@mistake((exchange, "has_stayed"), seed=24, family="nan")
+@mistake((exchange, "has_stayed"), seed=78, family="nan")
 def blames_a_machine_for_a_batch(right: Callable[..., bool], *_: Any) -> bool:
     """A NaN that has followed its batch in an exchange counts against the hardware."""
     return True

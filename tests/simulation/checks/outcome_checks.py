@@ -44,6 +44,7 @@ class OutcomeChecks:
         self._published_term = 0
         self._num_raised_before_plan = 0
         self._gone_s: dict[str, float] = {}
+        self._joined: set[int] = set()  # the incarnations whose agents have heard of their lease
         self._is_managed = False
         self._ended_as_script = False
         self._first_workers: list[Worker] = []  # those with which the script was last started
@@ -73,6 +74,9 @@ class OutcomeChecks:
             self._newest_steps_before.append(self._newest_step)
         elif isinstance(change, ch.Reported):
             self._is_managed = self._is_managed or isinstance(change.event, ev.WorkerReady)
+            if isinstance(change.event, ev.NodeJoined):
+                self._joined.add(change.incarnation)
+                self.count_nodes()
         elif isinstance(change, ch.Ordered):
             for one in change.effects:
                 if isinstance(one, ev.AnnouncePlan):
@@ -113,6 +117,7 @@ class OutcomeChecks:
         usable = [
             sum((name, rank) not in cluster.excluded for rank in range(known.arrival.num_slots))
             for name, known in cluster.store.nodes.items()
+            if known.arrival.incarnation in self._joined
         ]
         nodes = sum(slots > 0 for slots in usable)
         most = sum(sorted(usable)[-config.max_nodes :])
