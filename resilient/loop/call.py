@@ -98,8 +98,9 @@ class TrainCall:
         self.services = ServiceWaits(context, self.steps)
         point = generation_context.resume_point
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
-        may_lack = point.is_start and point.kind is ResumeKind.DISK
-        self.fills = Fills(context.fill_record, puts_off=point.step > 0 and not may_lack)
+        self.fills = Fills(
+            context.fill_record, puts_off=point.step > 0 and not point.may_lack_objects
+        )
         self.first_values: FirstValues | None = None
         self.loop_changes: LoopChanges | None = None
         self._checks: ScriptChecks | None = None
@@ -364,6 +365,7 @@ class TrainCall:
         self._end_fills(objects, mesh)
         step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
+        self._keep_for_update(step)
         roll_backs.check_skips(
             self.generation_context.resume_point, context.protected.skipped.loaded
         )
@@ -394,6 +396,21 @@ class TrainCall:
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
         self._approach_loop(step)
+        steps.check()
+
+    def _keep_for_update(self, step: int) -> None:
+        """Leave the restored state in the memory of the node, if this is all that the generation
+        has to do; see decisions/updates.py. Raise Interrupted then."""
+        if not self.generation_context.resume_point.only_keeps:
+            return
+        context, steps = self.context, self.steps
+        is_kept = context.protected.memory.keep_for_update()
+        steps.leave_with(context.protected.poison.refused)
+        steps.begin(step)
+        if is_kept:  # or the next process would get a further copy
+            context.protected.sources.give_up()
+        context.page.act(Activity.PERSISTING)  # a change of the leader is no hang
+        context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         steps.check()
 
     def _end_set_up(self, objects: dict[str, Any]) -> None:
@@ -580,7 +597,7 @@ class TrainCall:
         try:
             step = self._restore(objects, mesh)
         except ConfigError as error:
-            if not point.is_start:
+            if point.probation or not point.is_start:
                 raise
             raise ConfigError(
                 f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "
@@ -713,6 +730,7 @@ class TrainCall:
         self.anomalies.finish()
         self._stop_if_due()
         self.steps.check()
+        self.context.protected.context.probation_end = 0  # the leader decides about this result
 
     def close(self, *, is_interrupted: bool = False) -> None:
         """Release everything that belongs to the generation, because the script may still have its

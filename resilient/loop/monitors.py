@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from resilient.checks.verifier import Verifier
 from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
 from resilient.loop.context import ProcessContext
 from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.steps import StepPhase, Steps
@@ -51,6 +52,20 @@ class Monitors:
             steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self.run_tasks]
+        if self._generation_context.resume_point.probation is not None:
+            steps.before_commit.append(self._end_probation)
+
+    def _end_probation(self) -> None:
+        """Let no rank commit the last step of a probation before all states are known to be finite.
+        Collective."""
+        steps = self._steps
+        if self._context.step + 1 != self._protected.context.probation_end:
+            return
+        if steps.optimizers and steps.rounds is None and not steps.has_optimized:
+            # A gradient scaler or the script would keep a NaN out of the state for ever.
+            steps.leave_with(ConfigError("each optimizer step was left out: is the loss NaN?"))
+        steps.check_finite(votes=False)
+        steps.votes.wait_for_all()
 
     def record(self, objects: Mapping[str, Any], stop: Callable[[], None]) -> None:
         """Record each optimizer step, and stop or end the run, if `resilient check` asks for it.
@@ -88,6 +103,8 @@ class Monitors:
         checkpoints, step = self._context.checkpoints, self._context.step
         if checkpoints is None or not checkpoints.every or step == self._considered_step:
             return
+        if self._protected.context.withholds(step):
+            return  # `_may_lack_checkpoint` makes up for it
         self._considered_step, newest_due = step, step - step % checkpoints.every
         is_regular = step == newest_due and self._steps.has_committed
         is_due = is_regular or self._is_overdue
@@ -137,6 +154,8 @@ class Monitors:
                 self._persist(step)
 
     def _persist(self, step: int, *, waits: bool = False) -> None:
+        if self._protected.context.withholds(step):
+            return
         checkpoints, self._written_step = self._context.checkpoints, step
         if checkpoints is not None and self._context.client.may_persist:
             self._protected.disk.persist(

@@ -156,6 +156,7 @@ class Steps:
         has_loaders: it has protected a loader.
         has_own_checkpoints: see `Loop.use_checkpoints`.
         has_committed: a step was committed in this call.
+        has_optimized: a protected optimizer was about to step in this call, without DiLoCo.
         set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
@@ -185,7 +186,7 @@ class Steps:
         self.is_protected = self.has_loaders = self.has_own_checkpoints = self.has_committed = False
         self.pending: set[object] = set()
         self.with_untrained_batch: set[int] = set()
-        self.has_asked_for_skip = self.has_failed_read = False
+        self.has_asked_for_skip = self.has_failed_read = self.has_optimized = False
         self.finding: OwnFinding | None = None
         self.finite_checks: list[Callable[[bool], None]] = []
         self.optimizers: Sequence[Optimizer] = ()
@@ -449,7 +450,9 @@ class Steps:
         tells = self._generation_context.resume_point.is_start and not self._generation_context.rank
         inherited = self._protected.skipped.loaded if tells else ()
         facts = self.set_up_s, timeout_s, inherited, self.has_own_checkpoints
-        self._context.client.send(ev.WorkerRestored(wire.SELF, generation, *facts))
+        # The report ends a generation that only keeps the state, so it must not come earlier.
+        if self.is_protected or not self._generation_context.resume_point.only_keeps:
+            self._context.client.send(ev.WorkerRestored(wire.SELF, generation, *facts))
 
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""
@@ -598,7 +601,7 @@ class Steps:
         if not self._has_prepared and not self.is_after_batches and self._is_pause_due():
             self._pause()
             self.check()
-        self._has_prepared = True
+        self._has_prepared = self.has_optimized = True
         self.vote_for_step(optimizer)
 
     def vote_for_step(self, optimizer: Optimizer | None) -> None:
@@ -799,7 +802,8 @@ class Steps:
         context.page.commit(step)
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
-        if not self.has_committed or step == self._generation_context.resume_point.report_step:
+        report_step = self._generation_context.resume_point.report_step
+        if not self.has_committed or step in (report_step, self._protected.context.probation_end):
             generation = self._generation_context.generation
             context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
         if not self.has_committed:

@@ -26,6 +26,7 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from resilient.code.loading import CODE
 from resilient.errors import Interrupted
 from resilient.host_memory import free_memory_bytes
 from resilient.loop.context import ProcessContext
@@ -75,8 +76,9 @@ def start_again(
         context.check(order.generation)
         client.page.progress()
 
-    # The preamble may have seeded the generators with its rank.
-    generators = None if preamble.is_stale(order) else context.first_random_state
+    # The seed of the preamble may depend on its rank, and on its code.
+    is_stale = preamble.is_stale(order) or order.code not in ("", CODE.digest)
+    generators = None if is_stale else context.first_random_state
     with contextlib.ExitStack() as files:
         try:
             # The parts of older steps may still be needed, too.

@@ -775,6 +775,8 @@ class _Worker:
         """Create the process groups of the generation, and return its `TrainCall`."""
         client, context = self._client, self._context
         client.page.act(Activity.JOINING)
+        if (probation := start.resume_point.probation) and not probation.allows(context.parallel):
+            raise ConfigError("an update cannot change parallel=: stop the job, and start it again")
         if context.parallel is not None and start.mesh is None:
             raise ConfigError("parallel= needs a resilient-run of the same release")
         os.environ.update(start.environment)

@@ -26,6 +26,7 @@ from resilient.protocol.model import (
     Remedy,
     Slot,
     StateCopy,
+    Update,
     WaitKind,
     Worker,
     WorkerReport,
@@ -457,6 +458,21 @@ class ReleaseRequested(Message, frozen=True):
     command: int
 
 
+class UpdateRequested(Message, frozen=True):
+    """`resilient update` asks for this update, whose revision is the newest one that its node
+    knows. The event comes again until a later revision is announced."""
+
+    update: Update
+
+
+class CodeObtained(Message, frozen=True):
+    """A node has the code of the update with this token. problem: why it has not, for people."""
+
+    node: str
+    token: int
+    problem: str = ""
+
+
 class OrdersDelayed(Message, frozen=True):
     """The last decisions have been written to the rendezvous, but this took so long."""
 
@@ -517,6 +533,8 @@ Event = (
     | Persisted
     | DrainRequested
     | ReleaseRequested
+    | UpdateRequested
+    | CodeObtained
     | OrdersDelayed
     | TimePassed
     | Alike
@@ -540,6 +558,7 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.SCALE_UP: TimePassed,
     WaitKind.NEXT_TEST: NodeTested,
     WaitKind.PAUSE: WorkerInterrupted,
+    WaitKind.PROBATION: WorkerStepped,
     WaitKind.SAME_FAULT: WorkerFailed,
     WaitKind.LEAVE: WorkerInterrupted,
     WaitKind.LAST_SOURCE: WorkerInterrupted,
@@ -826,6 +845,12 @@ class AnswerRelease(Message, frozen=True):
     refusal: str = ""
 
 
+class AnnounceUpdate(Message, frozen=True):
+    """Tell all nodes and all later leaders this revision of an update."""
+
+    update: Update
+
+
 class Finish(Message, frozen=True):
     """End the agents, because all processes have ended."""
 
@@ -857,5 +882,6 @@ Effect = (
     | Stop
     | Release
     | AnswerRelease
+    | AnnounceUpdate
     | Finish
 )

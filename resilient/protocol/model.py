@@ -26,7 +26,7 @@ from resilient.protocol.anomalies import (
     Rereading,
     StepSpans,
 )
-from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
 from resilient.protocol.ranks import (
     MAX_RANKS,
     Ranks,
@@ -462,6 +462,64 @@ class Version(NamedTuple):
         return cls(step, 1 << 31)
 
 
+class UpdateStage(Enum):
+    """The progress of an update; see decisions/updates.py."""
+
+    SPREADING = "spreading"  # the nodes get the new code
+    READY = "ready"  # the update waits for the pause, or for the next recovery
+    SWITCHING = "switching"  # the ranks keep their state, or are on probation
+    DONE = "done"
+    FAILED = "failed"
+
+
+class Update(Struct, frozen=True):
+    """The change of a running job to another code version.
+
+    Attributes:
+        token: a random number, by which the command recognizes its update.
+        code, holder: the new version, and the node that has had it first.
+        num_steps: the length of the probation.
+        timeout_s: the time that the probation may take besides its steps.
+        revision: counts the changes of all updates of the job.
+        step: that of the state with which the new code begins; 0 if it is not chosen.
+        num_attempts: the number of probations that a fault has interrupted.
+        problem, cause: why the update has failed.
+    """
+
+    token: int
+    code: str
+    holder: str
+    at_next_fault: bool
+    num_steps: int
+    timeout_s: float
+    revision: int = 0
+    stage: UpdateStage = UpdateStage.SPREADING
+    step: int = 0
+    num_attempts: int = 0
+    problem: str = ""
+    cause: Fault | None = None
+
+    @property
+    def is_over(self) -> bool:
+        return self.stage in (UpdateStage.DONE, UpdateStage.FAILED)
+
+
+class Probation(Struct, frozen=True):
+    """The first steps of new code.
+
+    Attributes:
+        end_step: the number of committed steps with which the code has passed.
+        parallel: see `Plan`.
+    """
+
+    end_step: int
+    parallel: Parallel | None = None
+
+    def allows(self, parallel: Parallel | None) -> bool:
+        """Return whether the new code asks for the meshes of the job, which cannot change."""
+        return parallel == self.parallel or (not parallel and self.parallel == FULLY_SHARDED)
+
+
 class ResumePoint(Struct, frozen=True):
     """A resume point: the step from which a generation continues, and the ranks that have its
     state.
@@ -485,6 +543,10 @@ class ResumePoint(Struct, frozen=True):
         first_generation: the copies that older generations have made of this version are of a
             branch that the job has given up.
         precautions: for the steps after this one.
+        only_keeps: the ranks do not train, but make this state a memory checkpoint for an update.
+        probation: is set if the generation tries the code of an update.
+        follows_update: code from before an update has made this step. It counts as an earlier
+            start, so `is_start` is set, too.
     """
 
     kind: ResumeKind
@@ -500,6 +562,9 @@ class ResumePoint(Struct, frozen=True):
     report_step: int = 0
     first_generation: int = -1
     precautions: Precautions = Precautions()
+    only_keeps: bool = False
+    probation: Probation | None = None
+    follows_update: bool = False
 
     def __post_init__(self) -> None:
         check_spans(self.sources)
@@ -518,6 +583,11 @@ class ResumePoint(Struct, frozen=True):
     @property
     def version(self) -> Version:
         return Version(self.step, self.num_sections)
+
+    @property
+    def may_lack_objects(self) -> bool:
+        """Whether a script with other protected objects may have made the copies of this state."""
+        return self.follows_update or (self.is_start and self.kind is ResumeKind.DISK)
 
     def is_in(self, state_copy: StateCopy) -> bool:
         """Return whether a copy in memory has this state, or a shard of it."""
@@ -916,6 +986,7 @@ class WaitKind(Enum):
     NEXT_TEST = "next test"  # the job trains, and tests its nodes without ranks from time to time
     PAUSE = "pause"  # the ranks go on to a point at which they lose no step, within a time limit
     NEXT_START = "next start"  # the job trains, and an outage has ended workers without a rank
+    PROBATION = "probation"  # the code of an update makes its first steps
     SAME_FAULT = "same fault"  # in a comparison, the other ranks get the time to fail, too
     LEAVE = "leave"  # the ranks leave the aborted generation
     LAST_SOURCE = "last source"  # the same, in the extra time for the only copies of the state

@@ -158,8 +158,8 @@ class RollBacks:
         options, step = self._options, self._point.step
         if options is None or not options.roll_back or not options.must_go_back():
             return None
-        if step and not self._point.is_start:  # the user has removed the marker for the next start
-            return None
+        if step and (self._point.follows_update or not self._point.is_start):
+            return None  # the user has removed the marker for the next start
         first = max(step - options.roll_back, 0)
         steps = options.skip_steps or ((first, step - 1),)
         spike = Spike(step, min(first, steps[0][0]), steps, self._protected.skipped.steps, False)

@@ -75,6 +75,8 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
         except OSError as error:
             problem = f"the checkpoints after step {point.step} cannot be moved aside: {error}"
             raise CheckpointUnreadable(problem, step=point.step) from None
+    elif point.follows_update:
+        return
     elif point.is_start and options.goes_back and not options.must_go_back():
         how = (
             f"{options.roll_back} steps" if options.roll_back else f"to step {options.resume_from}"

@@ -80,6 +80,7 @@ class Protected:
         context = RankContext(page, note, memory_checkpoints, checkpoint_directory, verify_every)
         self.context, context.arena = context, arena
         self.rank_state = RankState(page, note, has_derived_random=derived_random)
+        self.rank_state.withholds = context.withholds
         self.live = live = LiveState(context, self.rank_state)
         self.poison = PoisonCheck(context, live, is_on=checks_finite)
         self.skipped = SkippedSteps(live)
@@ -219,6 +220,8 @@ class Protected:
         It also releases the user's objects, which may keep the process groups of the generation
         open.
         """
+        if self.live.committed is not None and self.context.withholds(self.live.committed.step):
+            self.sources.give_up()
         if (committed := self.live.committed) is not None:
             if self.live.has_gradients() and committed.step + 1 not in self.rank_state.by_step:
                 # A fault has interrupted the step after a backward pass, so others may have

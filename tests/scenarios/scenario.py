@@ -33,6 +33,8 @@ of each that is inside on these nodes (on all, if none is named).
                                  its machine, with its record; it serves the rendezvous
     cluster 3 2 machines         the nodes run on the machines m0, m1, m2
     command n1                   `resilient drain n1` on node n0. id=: a repeat has the same one
+    update new                   `resilient update` with this code; "later": --at-next-fault
+    obtained n0                  the node has the code of the update
     drain 15 node=n1 unfit       the node leaves because of a health check
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
@@ -101,6 +103,7 @@ from resilient.protocol.model import (
     Slot,
     StateCopy,
     Status,
+    Update,
     Worker,
     WorkerReport,
 )
@@ -174,6 +177,8 @@ def show_effect(effect: ev.Effect) -> str:
             where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
             where += f"; donors {show_workers(tuple(dict(plan.donors)))}" * bool(plan.donors)
             where += show_precautions(plan.resume_point.precautions)
+            where += "; only keeps" * plan.resume_point.only_keeps
+            where += f"; tries {plan.code}" * bool(plan.resume_point.probation)
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
@@ -216,6 +221,8 @@ def show_effect(effect: ev.Effect) -> str:
             return f"{'count' if number > 0 else 'take back'} {name}, not {' '.join(others)}"
         case ev.AnswerRelease(name, _, _, refusal):
             return f"answer {name}: {refusal or 'it leaves'}"
+        case ev.AnnounceUpdate(update):
+            return f"update {update.code}: {update.stage.value}"
         case ev.Release(node):
             return f"release {node}"
         case ev.Finish(outcome, cause, _):
@@ -388,6 +395,12 @@ def _hung(line: Line, state: JobState) -> ev.Event:
     return ev.WorkersHung(_generation(line, state), workers, step, age_s=0.0, stopped=stopped)
 
 
+def _update(line: Line, state: JobState) -> ev.Event:
+    revision = line.number("revision", state.update.revision if state.update else 0)
+    options = "later" in line.words, 20, 100.0
+    return ev.UpdateRequested(Update(revision, line.words[0], NODE, *options, revision))
+
+
 def _stacks(line: Line, state: JobState) -> ev.Event:
     stacks = []
     for word in line.words:
@@ -491,6 +504,10 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         "bad" * ("unfit" in line.words),
     ),
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
+    "update": _update,
+    "obtained": lambda line, state: ev.CodeObtained(
+        line.words[0], state.update.token if state.update else 0
+    ),
     "time": lambda line, _: ev.TimePassed(),
 }
 

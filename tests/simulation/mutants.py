@@ -41,6 +41,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, from_ranks, iterate, spans
+from resilient_run.decisions import updates
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
@@ -1147,6 +1148,51 @@ def skips_without_a_limit(right: Callable[..., Any], draft: DecisionDraft, verdi
     """The job does not count the steps that it skips."""
     draft.set(num_skips=0)
     return right(draft, verdict)
+
+
+@mistake((updates, "_advance_probation"), seed=0, family="updates")
+def accepts_code_after_one_step(
+    right: Callable[..., None], draft: DecisionDraft, plan: Any, probation: Any
+) -> None:
+    """The first step of the new code ends its probation."""
+    right(draft, plan, replace(probation, end_step=plan.resume_point.step + 1))
+
+
+@mistake((failover, "resume"), seed=1, family="updates")
+def a_new_leader_forgets_the_update(
+    right: Callable[..., Any], config: Any, inputs: Any, now_s: float
+) -> Any:
+    """A new leader does not read what was announced since the last plan."""
+    return right(config, replace(inputs, announced=()), now_s)
+
+
+@mistake((updates, "_have_all_obtained"), seed=0, family="updates")
+def switches_before_the_code_has_spread(right: Callable[..., bool], state: JobState) -> bool:
+    """The probation does not wait until all nodes have its code."""
+    return True
+
+
+@mistake((updates, "_is_kept"), seed=14, family="updates")
+def tries_code_without_a_way_back(right: Callable[..., bool], *_: Any) -> bool:
+    """A probation begins although no memory checkpoint has the state of the update."""
+    return True
+
+
+@mistake((updates, "conclude"), seed=0, family="updates")
+def blames_slots_for_new_code(right: Callable[..., bool], draft: DecisionDraft) -> bool:
+    """The deaths in a probation count like any others."""
+    orders.count(draft, draft.state.recovery.faults if draft.state.probation else ())
+    return right(draft)
+
+
+@mistake((updates, "_advance_probation"), seed=3, family="updates")
+def gives_up_code_that_goes_on(
+    right: Callable[..., None], draft: DecisionDraft, *rest: Any
+) -> None:
+    """An update fails while its ranks still train, so that they keep their steps."""
+    if draft.state.generation.stepped and draft.state.update and not draft.state.update.is_over:
+        updates._fail(draft, "too early")
+    right(draft, *rest)
 
 
 @mistake((anomalies, "note_anomaly"), seed=2, family="nan")

@@ -12,6 +12,7 @@ EXPECTED = {
     "arenas": (12, (" arena", "wrong checksums")),
     "drains": (12, ("AnswerRelease", "stays, because")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
+    "updates": (12, ("stage=done", "the new code has failed")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
     "outages": (26, ("the outage is over", "an outage has lasted", "JudgeNode")),

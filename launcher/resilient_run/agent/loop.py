@@ -36,13 +36,14 @@ from resilient.protocol.model import (
 )
 from resilient_run import slurm
 from resilient_run.agent import backends, copy_survey, init_reaper, next_node
-from resilient_run.agent.drain_requests import DrainRequests
+from resilient_run.agent.control import ControlSocket, DrainCommand, DrainRequests, UpdateCommand
 from resilient_run.agent.health import Health
 from resilient_run.agent.leading import Leading
 from resilient_run.agent.machine_records import MachineRecords
 from resilient_run.agent.node_test import NodeTests
 from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent.stores import Stores
+from resilient_run.agent.updates import UpdateRequests
 from resilient_run.checkpoints.lock import claim
 from resilient_run.checkpoints.upload import CheckpointCopies
 from resilient_run.decisions.cluster import leader, node
@@ -62,7 +63,7 @@ from resilient_run.output.web import Web
 from resilient_run.rendezvous.tcp.client import ServedRendezvous
 from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.copies import NodeCopies
-from resilient_run.report.text import fault_text, place_text
+from resilient_run.report.text import fault_text, place_text, update_text
 from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers import code_versions, environment
 from resilient_run.workers.diagnostics import write_error_file
@@ -100,7 +101,6 @@ class Agent:
         )
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
-        self.drains = DrainRequests(self.logs.run_directory, options.node, self._ask_leader)
         others = code_versions.OtherAgents(
             lambda: self.meeting.addresses if self.meeting is not None else (),
             self._ask_for_code,
@@ -110,6 +110,7 @@ class Agent:
         code = code_versions.CodeVersions(
             options.launch, options.node, others, self.console.say, self._give_up
         )
+        self.drains = DrainRequests(options.node, self._ask_leader)
         self.pool = WorkerPool(
             options,
             zygote,
@@ -121,6 +122,11 @@ class Agent:
             lost=self._lose_zygote,
             connect=self._connect_to_next_node,
             fail=self._end_with,
+        )
+        self.updates = UpdateRequests(self.pool, lambda: self.state, self._ask_leader)
+        self.control = ControlSocket(
+            self.logs.run_directory,
+            {DrainCommand: self.drains.serve, UpdateCommand: self.updates.serve},
         )
         self.health = Health(
             options,
@@ -236,7 +242,7 @@ class Agent:
         await self.web.start()
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
         self.survey.start(loop)
-        self.drains.start(loop)
+        self.control.start(loop)
         script = os.path.basename(self.options.launch.target)
         self.journal.begin(self.options.config, self._start_s, time.time(), script)
         is_fit = loop.create_task(self._wait_fit())  # the zygote imports torch meanwhile
@@ -271,7 +277,7 @@ class Agent:
             await self._leave()
             self.status.close(loop)
             self.survey.close(loop)
-            self.drains.close(loop)
+            self.control.close(loop)
             await self.web.end()
             if self._wake is not None:
                 self._wake.cancel()
@@ -463,7 +469,7 @@ class Agent:
         self.feed(nm.Seen(event))
 
     def _ask_leader(self, request: ev.Event) -> None:
-        """Pass on a request that is repeated, if this node has joined the job."""
+        """Pass on an event of a command, if this node has joined the job."""
         if self.state.lease.incarnation is not None:
             self.see(request)
 
@@ -517,6 +523,7 @@ class Agent:
         elif isinstance(event, nm.Changed) and isinstance(event.change, ch.Closed):
             if not self.has_seen_end:
                 slurm.tell_end()
+                self.updates.end_with_job()
             self.has_seen_end, self.was_stopped = True, event.change.signum is not None
 
     def _carry_out(self, effect: nm.NodeEffect) -> None:
@@ -528,6 +535,8 @@ class Agent:
                 self.pool.abort_all(generation, reason)
             case nm.CarryOut(ev.AnswerRelease() as answer):
                 self.drains.answer(answer)
+            case nm.FollowUpdate():
+                self.updates.follow(effect)
             case nm.CarryOut(inner):
                 self._do(inner)
             case nm.ProbeWriters(workers):
@@ -782,6 +791,7 @@ class Agent:
             "leads": self.leading is not None,
             "wait": self._wait(),
             "standby": self._standby(),
+            "update": update_text(self.state.update) if self.state.update else "",
             **pool,
             "since_s": round(time.monotonic() - self._start_s, 3),
         }

@@ -72,6 +72,7 @@ class _AgentStatus(msgspec.Struct):
     wait: _AgentWait | None = None
     standby: dict[str, str] = {}
     awaited: dict[int, str] = {}
+    update: str = ""
 
 
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -180,6 +181,7 @@ def _now_text(now: _AgentStatus) -> str:
     phase = now.phase.replace("forming", "starting")
     waits = [_wait_text(now.wait)] if now.wait else []
     waits += [f"node {node} has no rank: {text}" for node, text in now.standby.items()]
+    waits += [now.update] if now.update else []
     if now.generation == -1:
         return "\n".join([f"now: {phase}, no rank has started yet", *waits])
     sizes = f"{counted(now.world_size, 'rank')}, {counted(now.spares, 'spare')}"

@@ -4,6 +4,7 @@
     resilient report LOGDIR         show the faults and recoveries of a job, and the time lost
     resilient status [LOGDIR]       the same for a running job, with the step of each rank
     resilient drain NODE [LOGDIR]   take a node out of a running job, without losing a step
+    resilient update [LOGDIR]       give a running job the code that is on disk now
     resilient plan --nodes N        estimate what failures will cost a job, and how to set it up
     resilient doctor                check whether this node can train, and say what to do if not
     resilient doctor --node-test    the same for several nodes, with the links between them
@@ -12,7 +13,8 @@
     resilient export CHECKPOINT OUT write the trained module to a .safetensors or .pt file
 
 The exit code is 0, or 1 if a run differs, if a checkpoint is damaged, if the node should not train,
-or if it cannot leave. It is 2 after a mistake of the user, which one line describes.
+if it cannot leave, or if the job keeps its old code. It is 2 after a mistake of the user, which one
+line describes. It is 3 if the result of an update is not known.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from resilient.state.places.checkpoint_files import (
     summaries,
 )
 from resilient.stderr import printable, say
-from resilient_run.commands import doctor, drain, plan, report
+from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.check import command as check_command
 from resilient_run.health import machine_file
 
@@ -69,7 +71,7 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     check_command.add_commands(commands)
     report.add_commands(commands)
-    drain.add_commands(commands)
+    control.add_commands(commands)
     plan.add_commands(commands)
     doctor.add_commands(commands)
     machine_file.add_commands(commands)

@@ -7,5 +7,6 @@ They use no clock, no socket and no torch. resilient/protocol has their events a
     faults/              what a fault means: its root cause, and who is to blame
     job/                 what the leader does about it
     outages/             what it does while something outside the job fails
+    updates.py           how a running job gets new code
     cluster/             how the nodes agree: leases, the leader, and the order of the changes
 """

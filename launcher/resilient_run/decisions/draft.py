@@ -236,9 +236,14 @@ class DecisionDraft:
 
     def keep_only_checkpoints(self) -> None:
         """Give up all other copies of the state, also those that are reported later."""
+        assert self.state.plan is not None
+        self.set(distrusted_generation=self.state.plan.generation)
+        self.drop_given_up()
+
+    def drop_given_up(self) -> None:
+        """Drop the copies of all workers that the job has given up since they were reported."""
         state = self.state
         assert state.plan is not None
-        self.set(distrusted_generation=state.plan.generation)
         held = (
             (ranks, self.usable(its, state.plan.generation))
             for ranks, its in state.roster.state_copies

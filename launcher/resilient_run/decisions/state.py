@@ -34,12 +34,15 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Plan,
+    Probation,
     RankStack,
     Remedy,
     Slot,
     StateCopy,
     Status,
     Symptom,
+    Update,
+    UpdateStage,
     Version,
     Wait,
     WaitKind,
@@ -288,6 +291,9 @@ class Durable(Struct, frozen=True, kw_only=True):
         distrusted_generation: the newest generation with an anomaly, or -1. Of the copies that it
             and the older ones have made, only the checkpoints count.
         precautions: for the next generation; see job/anomalies.py.
+        update: the newest one, even if it is over; see updates.py.
+        obtained: for each node that has the code of an update, its token and the incarnation.
+        updated_step: older code has made the steps up to this one; 0 without an update.
         num_skips: how often the job has decided to skip steps.
         roll_back: the one in progress. The first committed step after the return resets it.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
@@ -344,6 +350,9 @@ class Durable(Struct, frozen=True, kw_only=True):
     mismatch: Mismatch | None = None
     distrusted_generation: int = -1
     precautions: Precautions = Precautions()
+    update: Update | None = None
+    obtained: Mapping[str, tuple[int, int]] = {}
+    updated_step: int = 0
     num_skips: int = 0
     roll_back: RollBack | None = None
     errors_seen: frozenset[Symptom] = frozenset()
@@ -606,6 +615,13 @@ class JobState(Durable, frozen=True):
         return [*trials, *self.suspects.values()]
 
     @property
+    def probation(self) -> Probation | None:
+        """The probation of the plan, unless its code has passed it."""
+        if self.plan is None or self.plan.code == self.code:
+            return None
+        return self.plan.resume_point.probation
+
+    @property
     def doubts_disk(self) -> bool:
         """Whether the disk may have a checkpoint whose report has not counted."""
         return self.doubted_step > (self.persisted_step or 0)
@@ -680,10 +696,19 @@ class JobState(Durable, frozen=True):
         the job has given up, and mixing both would corrupt the parameters. The job also gives up
         each copy that may have an anomaly.
         """
+        if self.update is not None and self._has_not_passed(self.update, state_copy):
+            return False
         is_suspect = not state_copy.distance or self.is_rolled_back(state_copy.step)
         if is_suspect and 0 <= state_copy.generation <= self.distrusted_generation:
             return False
         return state_copy.generation >= self.first_generation_of(state_copy.version)
+
+    def _has_not_passed(self, update: Update, state_copy: StateCopy) -> bool:
+        """Return whether this copy is from a probation that has ended too early."""
+        if self.probation is None or not self.is_current(state_copy.generation):
+            return False
+        is_early = self.phase is Phase.COLLECTING and state_copy.step < self.probation.end_step
+        return is_early or update.stage is UpdateStage.FAILED
 
     def first_generation_of(self, version: Version) -> int:
         """Return the last generation that has begun before this version, or -1."""

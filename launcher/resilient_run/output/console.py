@@ -37,6 +37,7 @@ from resilient_run.decisions.job.coordinator import UNVERIFIED
 from resilient_run.decisions.job.machines import NODE_EXCLUDED, RENEWED
 from resilient_run.decisions.outages.trials import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.decisions.updates import OTHER_CODE
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.journal import Record, read_journal
@@ -48,10 +49,18 @@ from resilient_run.report.text import (
     fault_text,
     skipped_text,
     summary_text,
+    update_text,
 )
 
 PROGRAM = "resilient-run"
-_SILENT_KILL_REASONS = ("the job has ended", UNVERIFIED, NODE_EXCLUDED, RENEWED, SCOUTED)
+_SILENT_KILL_REASONS = (
+    "the job has ended",
+    UNVERIFIED,
+    NODE_EXCLUDED,
+    RENEWED,
+    SCOUTED,
+    OTHER_CODE,
+)
 _FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _TOLD_SEPARATELY = {*_RAISED_BY_THE_SCRIPT, FaultKind.DIED, FaultKind.COLLECTIVE}
@@ -299,6 +308,7 @@ class Console:
             ranks += " in new processes"
         first = point.precautions.first_result
         purpose = ", to verify it" if first is not None and first.step == point.step else ""
+        purpose += ", to keep it for the update" * point.only_keeps
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
         if before.generation.pause_reason and (num_lost := before.generation.step - point.step) > 0:
             self.say(
@@ -311,6 +321,8 @@ class Console:
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
         elif isinstance(effect, (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.SkipSteps)):
             self.say(effect.text)
+        elif isinstance(effect, ev.AnnounceUpdate):
+            self.say(update_text(effect.update))
         elif isinstance(effect, ev.RunNodeTest) and not (effect.busy or self._told_network):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")
         elif (isinstance(effect, ev.Persist) and 0 in effect.shards) or (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from resilient.protocol.model import Fault
+from resilient.protocol.model import Fault, Update
 from resilient_run.report.summary import Recovery, Standstill, Summary
 from resilient_run.report.text import fault_text
 
@@ -43,7 +43,18 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         "skips": [
             {"steps": [*map(list, its.steps)], "reason": its.reason} for its in summary.skips
         ],
+        "updates": [_update_to_json(update) for update in summary.updates],
         "scale_ups": [_standstill_to_json(stop, summary.began_s) for stop in summary.scale_ups],
+    }
+
+
+def _update_to_json(update: Update) -> dict[str, Any]:
+    return {
+        "code": update.code,
+        "stage": update.stage.value,
+        "step": update.step or None,
+        "problem": update.problem,
+        "cause": update.cause and _fault_to_json(update.cause),
     }
 
 

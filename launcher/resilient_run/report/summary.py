@@ -45,6 +45,7 @@ from resilient.protocol.model import (
     Plan,
     ResumeKind,
     Slot,
+    Update,
     Worker,
 )
 from resilient_run.decisions.faults.policy import root_cause
@@ -163,6 +164,7 @@ class Summary:
         health: the findings of the health checks and the excluded nodes, without repetitions.
         services: the calls of `job.wait` on all ranks, by name.
         skips: the steps whose batches this start of the job leaves out, with the reasons.
+        updates: the newest revision of each update.
         num_steps: newest committed step in the journal. A running job is usually further. For an
             unmodified script, the optimizer steps of its last attempt, which are known at its end.
         resumed_step: the step with which training_s begins, such as that of a checkpoint.
@@ -196,6 +198,7 @@ class Summary:
     health: tuple[str, ...] = ()
     services: dict[str, ServiceUse] = field(default_factory=dict)
     skips: tuple[ev.SkipSteps, ...] = ()
+    updates: tuple[Update, ...] = ()
     startup_s: float | None = None
     training_s: float | None = None
     lost_s: float = 0.0
@@ -296,6 +299,7 @@ class Summarizer:
         self.health: dict[str, None] = {}  # in order, each once
         self.services: dict[str, dict[str, ServiceUse]] = {}  # by name and source
         self.skips: list[ev.SkipSteps] = []
+        self.updates: dict[int, Update] = {}  # by token
         self.outcome: Outcome | None = None
         self.reason = ""
         self.finish_cause: Fault | None = None
@@ -397,6 +401,10 @@ class Summarizer:
         """Begin with the state of a new leader. The journal of another node has what was before."""
         if inputs.published is not None:
             self._enter(inputs.published.plan, now_s)
+        archive = inputs.published.archive if inputs.published else None
+        known = filter(None, [*inputs.announced, archive.update if archive else None])
+        for update in sorted(known, key=lambda update: update.revision):
+            self.updates[update.token] = update
         for joined in inputs.inventories:
             self.managed |= joined.managed
             self._reach(max((report.step for report in joined.workers), default=0))
@@ -444,6 +452,8 @@ class Summarizer:
                 self.health[effect.text] = None
             case ev.SkipSteps():
                 self.skips.append(effect)
+            case ev.AnnounceUpdate(update):
+                self.updates[update.token] = update
             case ev.Close() | ev.Stop():
                 self._end(record.now_s)
             case ev.Finish():
@@ -606,6 +616,7 @@ class Summarizer:
                 for name, uses in sorted(self.services.items())
             },
             skips=tuple(reader.skips),
+            updates=tuple(reader.updates.values()),
             startup_s=startup_s,
             training_s=training_s,
             lost_s=lost_s,

@@ -12,7 +12,16 @@ import signal
 from collections.abc import Sequence
 
 from resilient.protocol.anomalies import Anomaly, Spike, WrongStep, describe_steps, joined_steps
-from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
+from resilient.protocol.model import (
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Harm,
+    Outcome,
+    Update,
+    UpdateStage,
+    stop_reason,
+)
 from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import printable
 from resilient_run.report.summary import MeshUse, Recovery, Standstill, Summary
@@ -106,6 +115,7 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
         f"{counted(use.num_errors, 'error')}"
         for name, use in summary.services.items()
     ]
+    lines += map(update_text, summary.updates)
     lines += [skip.text for skip in summary.skips]
     lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
     lines += _tail(summary, checkpoint_dir)
@@ -247,6 +257,29 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     if fault.kind is FaultKind.SLOW:
         return f"{who} was slow"
     return f"the node of {who} was lost"
+
+
+def update_text(update: Update) -> str:
+    """Return one line about the progress or the result of an update."""
+    name, step, cause = f"the update to code {update.code}", update.step, update.cause
+    match update.stage:
+        case UpdateStage.SPREADING:
+            return f"{name} waits until all nodes have this code"
+        case UpdateStage.READY:
+            return f"{name} waits for {'the next fault' if update.at_next_fault else 'a pause'}"
+        case UpdateStage.SWITCHING:
+            return (
+                f"{name} begins at step {step}, on probation until step {step + update.num_steps}"
+            )
+        case UpdateStage.DONE if step:
+            return f"{name} is done: the job runs this code from step {step} on"
+        case UpdateStage.DONE:
+            return f"no file has changed, so the job keeps its code {update.code}"
+    result = f"returns to step {step} with" if step else "keeps"
+    text = f"{name} is given up, and the job {result} its old code: {update.problem}"
+    if cause is None:
+        return text
+    return f"{text}: {fault_text(cause, with_message=True)}, {place_text(cause)}"
 
 
 def skipped_text(fault: Fault) -> str:

@@ -76,6 +76,7 @@ SWEEP_DELAY_S = 1.0
 FAILURES_TO_NAME = 5
 """Number of failed connections to the next node for each rank, after which a line says so. A node
 that is lost ends the generation earlier."""
+FIRST_TRIAL = 10**9  # the number of the first spare for `try_code`. No leader counts so far.
 ENDED = "ended"  # the state of a rank whose process has ended
 RANK_STATES = (*(activity.name.lower() for activity in Activity), ENDED)
 
@@ -156,6 +157,7 @@ class WorkerPool:
         self._zygote_timers: dict[Worker, asyncio.TimerHandle] = {}
         self._delayed_spares: dict[Worker, tuple[asyncio.TimerHandle, ev.StartWorker]] = {}
         self._kill_when_forked: set[Worker] = set()
+        self._trials: dict[Worker, asyncio.Future[ev.WorkerExited | None]] = {}
         self._may_persist = True
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self.rehearsals = Rehearsals(options, say)
@@ -180,7 +182,11 @@ class WorkerPool:
         }
 
     def _see(self, event: ev.Event) -> None:
-        self._feed(nm.Seen(event))
+        trial = self._trials.get(getattr(event, "worker", wire.SELF))
+        if trial is None:
+            self._feed(nm.Seen(event))
+        elif not trial.done():
+            trial.set_result(event if isinstance(event, ev.WorkerExited) else None)
 
     # ------------------------------------------------------------ life
 
@@ -297,6 +303,17 @@ class WorkerPool:
             self._delayed_spares[effect.worker] = (timer, effect)
         else:
             self._launch(effect, plan)
+
+    async def try_code(self, digest: str) -> ev.WorkerExited | None:
+        """Run a spare with this code version, of which the job hears nothing. Return None if it
+        reaches the train function, and else its end. It is killed in any case."""
+        worker = Worker(self.options.node, FIRST_TRIAL + len(self._trials))
+        trial = self._trials[worker] = self.loop.create_future()
+        try:
+            self._launch(ev.StartWorker(worker, None, self.restart_count, digest), None)
+            return await trial
+        finally:
+            self._kill(ev.KillWorker(worker, "it has only tried the code"))
 
     def _launch_spare(self, effect: ev.StartWorker) -> None:
         if self._delayed_spares.pop(effect.worker, None) is not None and not self._is_closed:
@@ -683,7 +700,10 @@ class WorkerPool:
     def _on_worker(self, process: WorkerProcess) -> None:
         try:
             while (message := process.receive()) is not None:
-                self._on_message(process, message)
+                if process.worker not in self._trials:
+                    self._on_message(process, message)
+                elif isinstance(message, ev.WorkerReady):
+                    self._see(message)
         except wire.WireError as error:
             self._say(f"worker {process.worker.number}: {error}")
         if process.is_silent:  # otherwise the event loop would call this method again and again

@@ -187,3 +187,7 @@ def either(options: list[str] | list[int]) -> str:
     """Return a text like "a, b or c"."""
     *most, final = map(str, options)
     return f"{', '.join(most)} or {final}" if most else final
+
+
+FULLY_SHARDED = Parallel(shard_data=True)
+"""The meshes of a job that has shards, but has asked for no mesh."""

@@ -41,6 +41,7 @@ class RankContext:
         places: the node and the shard of each rank.
         has_replicas: another rank has the shard of this one.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
+        probation_end: see `Probation.end_step`. It is 0 without a probation.
     """
 
     page: Page | None
@@ -63,11 +64,18 @@ class RankContext:
     places: Sequence[tuple[int, int]] = ()
     has_replicas: bool = False
     is_mostly_frozen: bool = False
+    probation_end: int = 0
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _no_group if group is None else weakref.ref(group)
+        self.probation_end = resume_point.probation.end_step if resume_point.probation else 0
+
+    def withholds(self, step: int) -> bool:
+        """Return whether nothing of this step may leave the process, because its code is on
+        probation. The job could otherwise not return to the state of the update."""
+        return step < self.probation_end
 
     def release(self) -> None:
         self.group = _no_group

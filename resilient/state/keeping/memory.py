@@ -85,9 +85,14 @@ class MemorySaver:
             checkpoints.keep_best(of_all, needed, sharding_id, may_be_older=may_be_older)
             self.checkpoint()
 
+    def _to_copy(self) -> CommittedState | None:
+        """Return the committed state, if it may become a checkpoint."""
+        committed = self._live.committed
+        return None if committed is None or self._context.withholds(committed.step) else committed
+
     def checkpoint(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
-        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         if checkpoints is None or committed is None:
             return
         checkpoints.pace.add(committed.step, time.monotonic())
@@ -100,7 +105,7 @@ class MemorySaver:
 
     def checkpoint_if_ready(self) -> None:
         """Write the committed step to the memory of the node, if it is possible now. Collective."""
-        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         if checkpoints is None or committed is None:
             return
         for _ in range(2):  # the first agreement in a generation only finds the memory
@@ -110,11 +115,27 @@ class MemorySaver:
     def checkpoint_now(self) -> None:
         """Write the committed step to the memory of the node, even if the training must wait for
         the memory or for the copy before. Collective. With `--verify-every`, it must be due."""
-        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         while checkpoints and committed and self.is_on and self._agreed_step != committed.step:
             if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
                 self._context.progress()
                 time.sleep(_POLL_S)
+
+    def keep_for_update(self) -> bool:
+        """Make the committed step a memory checkpoint, and wait until the next nodes have it.
+        Return whether each node has all of its shards. Collective."""
+        context, live, checkpoints = self._context, self._live, self._context.memory_checkpoints
+        groups = {(options.node, options.local_group) for options in context.options}
+        if len(groups) > len(dict(groups)):
+            return False  # a checkpoint has the optimizer of only one group of DiLoCo on each node
+        self.checkpoint_now()
+        if checkpoints is None or live.committed is None or not self.is_on:
+            return False
+        while any(word for (word,) in context.all_gather([checkpoints.is_sending()])):
+            context.progress()
+            time.sleep(_POLL_S)
+        is_here = live.label_of(live.committed.snapshot, "memory") in checkpoints.labels()
+        return all(word for (word,) in context.all_gather([is_here]))
 
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False

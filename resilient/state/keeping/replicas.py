@@ -245,7 +245,7 @@ class Replicas:
         self._unused = unused or self._unused
         placement = divide(live.placement, StateDivision.BY_RANK, range(size), context.rank)
         placement = msgspec.structs.replace(placement, was_resized=self._unused is not None)
-        if (checkpoints := context.memory_checkpoints) is not None:
+        if (checkpoints := context.memory_checkpoints) and not context.withholds(step):
             checkpoints.erase_unsharded()  # they would give all ranks the state of one
         live.placement = placement
         context.divide(placement, range(size))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Set
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
@@ -27,6 +28,7 @@ from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import wrongly_derived
 from resilient.state.owners import Owners, find_owners
+from resilient.state.parts import Part
 from resilient.state.places import checkpoint_reader
 from resilient.state.small.rank_state import num_sections_in, record_of
 from resilient.state.snapshot import StateSnapshot
@@ -93,7 +95,13 @@ class Resumption:
         holdings = self._sources.holdings(point)
         if on_disk is not None:
             shards = restoration.shards_to_read(on_disk.num_shards)
-            holdings.copies = copies_in(self._read(shards, registry))
+            holdings.copies = copies_in(self._read(shards))
+        if point.may_lack_objects:
+            holdings.copies |= {
+                label: partial(self._fit, registry, read)
+                for label, read in holdings.copies.items()
+                if not label.is_live
+            }
         holdings.record = None if is_initial else self._find_record(predecessor)
         restoration.describe(options, holdings)
         self._sweep()
@@ -155,12 +163,13 @@ class Resumption:
             others = live.rank_state.offer(point.step, predecessor)
         else:
             self.loaded = point.step, num_sections
-            new_fields = live.rank_state.find_new_fields(snapshot) if point.is_start else []
-            self._changes.note([f"{its} is new" for its in new_fields])
-            self._changes.note(restoration.changed_owners(snapshot) if point.is_start else [])
             if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
                 data = checkpoint_reader.load_record(context.directory(), point.step, old)
                 others = [data] if data else []
+        if point.may_lack_objects:
+            new_fields = live.rank_state.find_new_fields(snapshot)
+            self._changes.note([f"{name} is new" for name in new_fields])
+            self._changes.note(restoration.changed_owners(snapshot))
         restoration.restore_rank(live.rank_state, snapshot, record, others)
         return snapshot
 
@@ -199,17 +208,17 @@ class Resumption:
         manifest = checkpoint_reader.load_manifest(context.directory(), context.resume_point.step)
         return manifest.placement
 
-    def _read(self, shards: Set[int], registry: ProtectedObjects) -> StateSource:
+    def _read(self, shards: Set[int]) -> StateSource:
         """Read these shards of the resume point from disk."""
         context = self._context
-        point, parts = context.resume_point, []
-        for shard in sorted(shards):
-            part = checkpoint_reader.load(context.directory(), point.step, shard, context.progress)
-            if point.is_start:
-                part, changes = registry.fit_objects(part)
-                self._changes.note(changes)
-            parts.append(part)
-        return LoadedParts("disk", parts)
+        read = partial(checkpoint_reader.load, context.directory(), context.resume_point.step)
+        return LoadedParts("disk", [read(shard, context.progress) for shard in sorted(shards)])
+
+    def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
+        """Return a part of another script with the objects that this script protects."""
+        part, changes = registry.fit_objects(read())
+        self._changes.note(changes)
+        return part
 
     def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.

@@ -44,6 +44,7 @@ class Sealing:
         # After an early write, the checksum would be wrong for most of each step. The first steps
         # show whether there are such writes.
         is_useful = committed.step >= FIRST_STEPS and not live.known_writes.early
+        is_useful &= not context.withholds(committed.step)
         if is_useful and not self._result.is_kept and self._num_failures <= FIRST_STEPS:
             try:
                 self._seal(arena, committed)

@@ -457,6 +457,8 @@ class ProtectedObjects:
         new = self._of_all(objects.keys() - saved)
         if not self.is_sharded and not part.manifest.placement.has_mesh:  # else it has only pieces
             having = set(map(object_of, self.parameters)) - part.manifest.state_dicts.keys()
+            # A job without a checkpoint directory lists no modules.
+            having -= set(map(object_of, [*part.snapshot().parameters, *part.manifest.aliases]))
             new |= self._of_all(filter(self.has_own_name, having))
             new |= first.metadata.optimizers.keys() - saved
         with_state = {object_of(key) for key, its in entries.items() if its.kind == "states"}

@@ -397,6 +397,11 @@ class MemoryCheckpoints:
             return _SENDING
         return _DONE if memory.has_arrived(newest) else _NOT_SENT
 
+    def is_sending(self) -> bool:
+        """Wait for the copy of this rank, and return whether it is on its way to the next node."""
+        self._wait_copied()
+        return self._progress() == _SENDING
+
     def agree(self, step: int, reports: Sequence[Readiness], *, is_extra: bool = False) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
 

@@ -284,6 +284,7 @@ class RankState:
         self.borrowed: list[tuple[int, bytes]] = []
         self.of_some: Collection[str] = ()
         self._page, self._note = page, note
+        self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
         self._random = None if has_derived_random else RandomState()
         self._committed = RankRecord()  # the newest complete record
         self._within_step: list[RankRecord] = []  # the records since then
@@ -639,7 +640,7 @@ class RankState:
 
     def _publish(self, step: int, data: bytes, others: Collection[int] | None = None) -> None:
         """Write a record to the page, and send it to the next node. With `others`, it is pinned."""
-        if (page := self._page) is None:
+        if (page := self._page) is None or self.withholds(step):
             return
         area = page.keep(step, data) if others is None else page.pin(step, data, others)
         if area is not None and self.sender is not None:
@@ -1007,7 +1008,7 @@ class RankState:
             # No rank has ended fewer sections than the last two of this one.
             newest = sorted(self._by_sections(step).items())[-2:]
             needed = {number: data for number, data in newest if (step, number) > on_disk}
-            if not self._leave(disk, directory, step, needed):
+            if not self.withholds(step) and not self._leave(disk, directory, step, needed):
                 return
 
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:

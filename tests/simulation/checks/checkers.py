@@ -147,6 +147,7 @@ class Checks:
         base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
         self._hand_overs.update({worker.node for worker, _ in plan.donors})
+        self.cluster.updates.check_plan(plan, base)
         self.plans[generation] = plan
         self.bases[generation] = base
 
@@ -387,7 +388,8 @@ class Checks:
         return list(filter(self.is_trusted, process.copies()))
 
     def is_trusted(self, copy: SimulatedCopy) -> bool:
-        return copy.generation > self.anomaly_checks.doubted_generation
+        is_doubted = copy.generation <= self.anomaly_checks.doubted_generation
+        return not is_doubted and self.cluster.updates.counts(copy)
 
     def must_use_disk(self, step: int) -> bool:
         """Return whether this checkpoint is intact, and no roll-back gives it up."""
@@ -606,6 +608,7 @@ class Checks:
     def at_end(self) -> None:
         """Check that no process is left after all agents have heard that the job is over."""
         self.cluster.roll_backs.checks.at_end()
+        self.cluster.updates.at_end()
         self.machine_checks.at_end()
         self.cluster.outage.at_end()
         self.anomaly_checks.at_end()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from tests.simulation.faults.endless import with_endless_fault
 from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
 from tests.simulation.faults.outages import with_outage
-from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs
+from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs, with_updates
 
 Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
 """Takes a seed and a number of nodes, and returns a job and its faults."""
@@ -20,6 +20,7 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "arenas": (with_arenas, "arenas, some of which have wrong checksums"),
     "drains": (with_drains, "calls of `resilient drain`"),
     "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
+    "updates": (with_updates, "calls of `resilient update`, with good and with bad code"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
     "outages": (with_outage, "a storage, a server or a service that fails"),

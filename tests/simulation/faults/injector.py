@@ -19,6 +19,7 @@ from resilient.protocol.model import Slot
 from resilient_run.decisions.cluster import node_messages as nm
 from tests.simulation.faults.endless import FORMS, EndlessFault
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
+from tests.simulation.features import updates
 from tests.simulation.features.roll_backs import RollBackCall
 from tests.simulation.show import show
 from tests.simulation.world.generation_model import error_of
@@ -401,6 +402,12 @@ class FaultInjector:
         host = self._host(dataclasses.replace(fault, node=fault.arg))
         if host is not None and host.agent is not None and not host.is_frozen:
             self._cluster.drains.ask(host.agent, self._names(fault)[0], fault.duration_s)
+
+    def _update(self, fault: InjectedFault) -> None:
+        """Run `resilient update`. A duration stands for --at-next-fault."""
+        host, kind = self._host(fault), updates.KINDS[fault.arg % len(updates.KINDS)]
+        if host is not None and host.agent is not None and not host.is_frozen:
+            self._cluster.updates.ask(host.agent, kind, at_next_fault=fault.duration_s > 0)
 
     def _signal(self, fault: InjectedFault) -> None:
         """Send a signal to one agent: once, with an echo, or a second time on purpose."""

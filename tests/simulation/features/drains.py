@@ -1,4 +1,4 @@
-"""The command `resilient drain` in a simulated job, after agent/drain_requests.py.
+"""The command `resilient drain` in a simulated job, after agent.control.py.
 
 An operator switches a node off when the command has succeeded, and counts on the node when the
 command was refused. So the checks compare each answer with what then happens to the node.
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Plan
-from resilient_run.agent.drain_requests import REPEAT_S
+from resilient_run.agent.control import REPEAT_S
 from resilient_run.decisions.cluster import log as ch
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""The jobs that use arenas, `resilient drain` and roll-backs, with their faults.
+"""The jobs that use arenas, `resilient drain`, roll-backs and updates, with their faults.
 
 An even seed gives a *calm* job, which meets only the events of its feature. More is promised for
 such a job. An odd seed adds all other faults, and puts some of them just after these events.
@@ -80,6 +80,35 @@ def with_roll_backs(seed: int, num_nodes: int) -> Job:
     if option and seed % 2:
         events.append(_one(rng, rng.choice(_FOLLOWERS), 1.0, num_nodes, 1.0))
     return _with_faults(seed, rng, chosen, events, "damage", "drain", "release", "orphans")
+
+
+def with_updates(seed: int, num_nodes: int) -> Job:
+    """Return a job that gets good and bad code. The other faults of an odd seed also aim at each
+    stage of an update, and some trainings end in a probation."""
+    rng, chosen = Random(f"{seed}/updates"), settings(seed, num_nodes)
+    memory_steps = rng.choice([0, *[1, 4, 10] * 3])
+    chosen = dataclasses.replace(
+        chosen,
+        config=replace(chosen.config, makes_copies=bool(memory_steps) or chosen.config.persists),
+        memory_steps=memory_steps,
+        parallel=rng.choice([None, None, MESHES[0], *MESHES]) if memory_steps else None,
+        has_arenas=rng.random() < 0.5,
+        length=rng.choice([None, None, None, round(rng.uniform(15.0, 30.0) / chosen.step_s)]),
+        restart_s=(1.0, 3.0, 3.0),
+        steps_on_disk=(),
+    )
+    events = []
+    for at_s in _times_s(rng):
+        waits = float(seed % 2 and rng.random() < 0.3)
+        events.append(InjectedFault("update", at_s, rng.randrange(9), 0, waits, rng.randrange(999)))
+    chosen, faults = _with_faults(seed, rng, chosen, events, "update")
+    kinds = [*_FOLLOWERS, "leader", "orphans", "orphans", "signal", "drain", "update"]
+    if rng.random() < 0.6:  # among all other faults, few updates come to their last step
+        faults = list(events)
+    for event in events * rng.choice([1, 2]) * (seed % 2):
+        at_s = event.at_s + rng.uniform(0.0, 8 + 8 * chosen.step_s)
+        faults.append(_one(rng, rng.choice(kinds), at_s, num_nodes, 0.2))
+    return chosen, sorted(faults, key=lambda fault: fault.at_s)
 
 
 def _times_s(rng: Random) -> list[float]:

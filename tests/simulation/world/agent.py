@@ -217,6 +217,8 @@ class SimulatedAgent:
             case nm.NotifyScript(workers):
                 for worker in workers:
                     self._with(worker, lambda process: process.notify())
+            case nm.FollowUpdate():
+                self.cluster.updates.follow(self, effect)
             case nm.Say(text):
                 self.note(f"says: {text}")
             case nm.End(reason, outcome):
@@ -305,7 +307,7 @@ class SimulatedAgent:
             case ev.StartWorker(worker, slot):
                 self.cluster.checks.on_start(self, effect)
                 process = self.processes[worker] = Process(self, worker, slot)
-                self.cluster.processes[worker] = process
+                self.cluster.processes[worker], process.code = process, effect.code
                 self.cluster.starts(process)
             case ev.KillWorker(worker, _, after_s):
                 if after_s:

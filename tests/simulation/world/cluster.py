@@ -22,6 +22,7 @@ from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.features.arenas import Arenas
 from tests.simulation.features.drains import Drains
 from tests.simulation.features.roll_backs import SimulatedRollBacks
+from tests.simulation.features.updates import Updates
 from tests.simulation.show import settings_lines, show
 from tests.simulation.world.agent import SimulatedAgent
 from tests.simulation.world.disk import SimulatedDisk
@@ -151,6 +152,7 @@ class Cluster:
         self.disk = SimulatedDisk(self)
         self.arenas = Arenas(self)
         self.drains = Drains(self)
+        self.updates = Updates(self)
         self.roll_backs = SimulatedRollBacks(self)
         self.machines = Machines(self)
         self.outage = SimulatedOutage(self, faults)
@@ -299,6 +301,7 @@ class Cluster:
             if host.agent is not None and host.agent.runs:
                 for watch in host.agent.watches():
                     watch.behind()
+        self.updates.on_change(change)
         self.checks.on_change(change)
         self.drains.on_change(change)
 

@@ -39,7 +39,7 @@ class GenerationModel:
         self.plan = plan
         self.ranks: dict[int, Process] = {}
         self.is_broken = False
-        self.num_steps = 0
+        self.num_steps = self.num_finished = 0
         self.is_returning = False
         self.last_step: int | None = None
         self._rank_of = {member.worker: member.rank for member in plan.members}
@@ -68,6 +68,11 @@ class GenerationModel:
     @property
     def generation(self) -> int:
         return self.plan.generation
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a shard of the last memory checkpoint is on its way to another node."""
+        return bool(self._unsent)
 
     def rank_of(self, process: Process) -> int:
         return self._rank_of[process.worker]
@@ -266,7 +271,15 @@ class GenerationModel:
         self._stepping = True
         cluster = self.cluster
         step_s = cluster.settings.step_s * cluster.rng.uniform(0.9, 1.1) * cluster.slowness
-        cluster.timeline.after(step_s, self._collective)
+        work = self._keep if self.plan.resume_point.only_keeps else self._collective
+        cluster.timeline.after(step_s, work)
+
+    def _keep(self) -> None:
+        """Keep the state for an update, in place of a step. The ranks then wait for the abort."""
+        can_act = self._trains() and self._all_can_act()
+        self._stepping = can_act and self.cluster.updates.keep(self)
+        if can_act:
+            self._try_step()
 
     def _collective(self) -> None:
         """Complete the exchange of gradients, if every rank can take part."""
@@ -283,7 +296,7 @@ class GenerationModel:
             self._stepping = False
             self._stalled()
             return
-        if self._some_pause() or self._begin_section():
+        if self.cluster.updates.breaks(self) or self._some_pause() or self._begin_section():
             return
         if self._awaits_copy() or self.cluster.roll_backs.some_ask(self) or self._finds_something():
             return
@@ -364,6 +377,8 @@ class GenerationModel:
         first, cluster = self.ranks[0], self.cluster
         assert first.live is not None
         if first.step != self.plan.resume_point.precautions.wrong_step or not first.step:
+            return False
+        if cluster.updates.withholds(first):
             return False
         if not cluster.settings.memory_steps:
             is_due = cluster.settings.checkpoint_steps and first.step > (cluster.disk.newest() or 0)

@@ -92,6 +92,7 @@ class Process:
         self.worker = worker
         self.slot = slot
         self.stage = "starting"
+        self.code = ""
         self.generation = -1
         self.requested_generation = -1
         self.model: GenerationModel | None = None
@@ -187,6 +188,7 @@ class Process:
     def exit(self, status: int, error: ErrorInfo | None = None) -> None:
         if self.stage == "gone":
             return
+        self.live = None if self.cluster.updates.withholds(self) else self.live
         self.stage = "gone"
         self.cluster.arenas.leave_behind(self, status)
         if error is None:
@@ -227,6 +229,9 @@ class Process:
             if plan.generation <= self._missed:  # it reads the order and the abort together
                 copies = self.state_copies()
                 self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
+            elif self.code != plan.code:
+                self.code = plan.code
+                self._restart(plan)
             elif (self._in_new_process and self._has_trained) or self._lacks_rank(plan):
                 self._restart(plan)
             else:
@@ -294,7 +299,8 @@ class Process:
         self.live, self.dirty = copy, False
         self.stage, self._has_trained = "training", True
         self.progress()
-        self.say(ev.WorkerRestored(self.worker, self.generation))
+        if self.model is not None and not self.model.plan.resume_point.only_keeps:
+            self.say(ev.WorkerRestored(self.worker, self.generation))
         if self.cluster.settings.reaction and not self.agent.state.stop.script_signums:
             self.agent.feed(nm.ScriptHandles((15,)))
 
@@ -324,12 +330,18 @@ class Process:
         self.live, self.dirty = self.live._replace(content=content, sections=()), False
         self.step += 1
         self.progress()
-        self.model.persisted(self)
-        every = self.cluster.settings.memory_steps
-        if every and not self.step % every:
-            self._begin_memory_checkpoint(self.model)
+        self.cluster.updates.note_progress(self.model)
+        if not self.cluster.updates.withholds(self):
+            self.model.persisted(self)
+            every = self.cluster.settings.memory_steps
+            if every and not self.step % every:
+                self._begin_memory_checkpoint(self.model)
+        point = self.model.plan.resume_point
         is_first = self._stepped != self.generation
-        if is_first or self.step == self.model.plan.resume_point.report_step:
+        if is_first or self.step in (
+            point.report_step,
+            point.probation and point.probation.end_step,
+        ):
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
         if is_first:
             self._stepped = self.generation
@@ -358,9 +370,11 @@ class Process:
         assert self.model is not None
         lengths = (self.cluster.length, self.model.last_step)
         if self.stage == "training" and any(its and self.step >= its for its in lengths):
-            if self._leaves_with_poison():
+            if self.model.plan.resume_point.only_keeps or self._leaves_with_poison():
                 return
             self.stage = "finished"
+            self.model.num_finished += 1
+            self.cluster.updates.note_progress(self.model)
             event = ev.WorkerFinished(
                 self.worker, self.generation, self.step, self.state_copies(), self.persisted
             )
@@ -382,7 +396,9 @@ class Process:
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
-        return [self.live] if self.live is not None and not self.dirty else []
+        if self.live is None or self.dirty or self.cluster.updates.withholds(self):
+            return []
+        return [self.live]
 
     # ------------------------------------------------------------ the way out
 
@@ -462,7 +478,7 @@ class Process:
         self.later(delay_s, fail)
 
     def _come_out(self) -> None:
-        if self.dirty:
+        if self.dirty or self.cluster.updates.withholds(self):
             self.live, self.dirty = None, False
         self.stage, self.leaving = "ready", False
         self.progress()

@@ -25,6 +25,7 @@ from resilient.protocol.model import (
     ResumePoint,
     Slot,
     StateCopy,
+    Update,
     Worker,
 )
 from resilient.protocol.ranks import bit
@@ -72,6 +73,8 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.Persisted(W0, 5),
         ev.DrainRequested(15),
         ev.ReleaseRequested("n0", "n0", 1),
+        ev.UpdateRequested(Update(7, "new", "n0", False, 20, 60.0)),
+        ev.CodeObtained("n0", 7),
         ev.OrdersDelayed(4.0),
         ev.TimePassed(),
         ev.Alike(ev.WorkerInterrupted(W0, 0, 5, LIVE), ((0, 1),)),

@@ -28,6 +28,7 @@ from resilient.protocol.model import (
     ResumePoint,
     Slot,
     StateCopy,
+    Update,
     Worker,
 )
 from resilient_run.report.journal import Record, parse_record
@@ -211,6 +212,7 @@ EFFECTS: list[ev.Effect] = [
     ev.SkipSteps(((7, 7), (20, 24)), "a gradient was not finite"),
     ev.AnswerRelease("n1", "n0", 1, "it stays"),
     ev.ListMachine("m1", "no link"),
+    ev.AnnounceUpdate(Update(7, "new", "n0", False, 20, 60.0, cause=CAUSE)),
     ev.ClearMachine("m1"),
     ev.CountFault("m1", ("m0", "m2")),
     ev.RunNodeTest(7, ((("n0", "n1"),),), ("127.0.0.1", 1), 60.0, ("n0",)),

@@ -26,7 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import Config, Outcome, Plan, WaitKind, Worker
+from resilient.protocol.model import Config, Outcome, Plan, Update, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks, compare
@@ -73,6 +73,7 @@ class LeaderState(Struct, frozen=True):
         ended: the outcome that an older leader has told the workers, and the reason.
         scripts_go_on: that leader has let the scripts run their code after the training.
         answers: those that older leaders have given to `resilient drain`.
+        announced: the revisions of updates that older leaders have announced.
         backlog: reports that came before every node had reported its workers. They end with the
             incarnation of their node.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
@@ -100,6 +101,7 @@ class LeaderState(Struct, frozen=True):
     ended: tuple[Outcome, str] | None = None
     scripts_go_on: bool = False
     answers: tuple[ev.AnswerRelease, ...] = ()
+    announced: tuple[Update, ...] = ()
     backlog: tuple[ch.Reported, ...] = ()
     job: JobState | None = None
     queue: tuple[Record, ...] = ()
@@ -492,6 +494,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
         elif isinstance(effect, ev.AnswerRelease):
             turn.set(answers=(*turn.state.answers, effect))
+        elif isinstance(effect, ev.AnnounceUpdate):
+            turn.set(announced=(*turn.state.announced, effect.update))
         elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))
             turn.set(scripts_go_on=isinstance(effect, ev.Close))
@@ -584,6 +588,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         tuple(sorted(state.dead.items())),
         state.scripts_go_on,
         answers=state.answers,
+        announced=state.announced,
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)
     turn.took_over = (resumed.state, inputs)

@@ -84,6 +84,7 @@ _ADVICE = (
     ev.WorkersStill,
     ev.TimePassed,
     ev.ReleaseRequested,
+    ev.UpdateRequested,
 )
 """Events that are sent once. Losing one does not change any decision, or its source repeats it."""
 
@@ -138,6 +139,7 @@ def step(state: NodeState, event: nm.NodeEvent, now_s: float) -> NodeDecision:
         _stop_if_asked,
         _give_up_if_due,
         _report_inventory,
+        _follow_update,
     )
     for rule in rules:
         result = None if state.closed else rule(state, event, now_s)
@@ -1135,6 +1137,28 @@ def _report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> _R
         # must not enter a plan that has been waiting for the lease.
         state = _aborted(state, waiting.generation)
     return state, [], "reports its workers"
+
+
+def _follow_update(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Result | None:
+    """Note each new revision of an update. Each incarnation reports once that it has the code."""
+    match event:
+        case nm.Changed(ch.Ordered(effects=orders)):
+            found = [order.update for order in orders if isinstance(order, ev.AnnounceUpdate)]
+        case nm.Changed(ch.Published(archive=archive)) if archive and archive.update:
+            found = [archive.update]
+        case nm.Registered() if state.update is not None:
+            return state, [nm.FollowUpdate(state.update, not state.update.is_over)], ""
+        case _:
+            return None
+    effects: list[nm.NodeEffect] = []
+    for update in found:
+        known = state.update
+        if known is None or known.revision < update.revision:
+            is_new = known is None or known.token != update.token
+            is_member = state.lease.incarnation is not None
+            effects.append(nm.FollowUpdate(update, is_new and is_member and not update.is_over))
+            state = replace(state, update=update)
+    return state, effects, ""
 
 
 def _send_due(state: NodeState, now_s: float) -> tuple[NodeState, list[nm.NodeEffect]]:

@@ -16,6 +16,7 @@ from resilient.protocol.model import (
     Machine,
     Outcome,
     Plan,
+    Update,
     Worker,
 )
 from resilient_run.decisions.cluster import log as ch
@@ -325,6 +326,16 @@ class LimitCheckpoints(Struct, frozen=True):
     within_s: float
 
 
+class FollowUpdate(Struct, frozen=True):
+    """Tell a waiting command this revision of an update.
+
+    obtains: also get its code, and answer with the event CodeObtained.
+    """
+
+    update: Update
+    obtains: bool
+
+
 class NotifyScript(Struct, frozen=True):
     """Tell the script in these workers that this signal has come."""
 
@@ -365,6 +376,7 @@ NodeEffect = (
     | CarryOut
     | ProbeWriters
     | LimitCheckpoints
+    | FollowUpdate
     | NotifyScript
     | Say
     | End

@@ -26,6 +26,7 @@ from resilient.protocol.model import (
     Plan,
     Slot,
     StateCopy,
+    Update,
     Worker,
     WorkerReport,
 )
@@ -317,6 +318,7 @@ class NodeState(Struct, frozen=True):
         waits_s: since when the node has no lease and no worker in a generation.
         usual_step_s: the usual step time. A rank that computes leaves the generation only after its
             step.
+        update: the newest revision of an update that this node has read.
         said: the lines that the user has got since the last registration. None is printed twice.
         closed: the job is over for this node.
     """
@@ -336,6 +338,7 @@ class NodeState(Struct, frozen=True):
     probe_s: float = 0.0
     waits_s: float | None = None
     usual_step_s: float = 0.0
+    update: Update | None = None
     said: frozenset[str] = frozenset()
     closed: bool = False
 

@@ -75,6 +75,7 @@ The decisions keep the following promises, and the simulator checks their conseq
 13. A node is excluded only after a comparison with other nodes (machines.py).
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
+15. The job keeps no step of new code that has not passed its probation (decisions/updates.py).
 """
 
 from __future__ import annotations
@@ -102,6 +103,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, union
+from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.policy import explain, root_cause
@@ -539,6 +541,8 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
     if draft.state.is_current(reported.generation):
         draft.cannot_train(_rank_bit(draft, reported.worker))
         draft.set_generation(is_step_known=True)
+        if draft.state.probation is not None and _is_beyond_resume_point(draft, reported.step):
+            draft.count_step(reported.step)  # it may have passed while it was cut off
 
 
 @_of_ranks
@@ -976,6 +980,8 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _persisted,   _no,          _no,          _persisted,   _no,          _no),
     ev.DrainRequested: _always(handle_request),
     ev.ReleaseRequested: _always(handle_command),
+    ev.UpdateRequested: _row(_no, *[updates.handle_request] * 4, _no),
+    ev.CodeObtained: _always(updates.note_obtained),
     ev.OrdersDelayed: _always(_delayed),
     ev.TimePassed: _always(_no),
     ev.Alike: _always(_alike),

@@ -362,7 +362,10 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
     if ending.outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
         steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
         reached = _on_disk(state) + num_lost
-        reason += f"; {steps} lost, because no whole copy of step {reached} was left"
+        why = f"no whole copy of step {reached} was left"
+        if state.probation is not None:
+            why = "the new code was still on probation"
+        reason += f"; {steps} lost, because {why}"
     close(draft, ending.outcome, reason)
 
 

@@ -11,6 +11,7 @@ same generation has no effect.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import reduce
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -25,10 +26,12 @@ from resilient.protocol.model import (
     Phase,
     Plan,
     Status,
+    Update,
     Worker,
     WorkerReport,
 )
 from resilient.protocol.ranks import from_ranks
+from resilient_run.decisions import updates
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import close
@@ -75,6 +78,7 @@ class FailoverInputs(Struct, frozen=True):
         scripts_go_on: that leader has let the scripts run their code after the training.
         dead: nodes whose processes are known to be gone, each with its incarnation.
         answers: those that older leaders have given to `resilient drain` since that plan.
+        announced: the revisions of updates that older leaders have announced, in order.
     """
 
     published: Published | None
@@ -86,6 +90,7 @@ class FailoverInputs(Struct, frozen=True):
     dead: tuple[tuple[str, int], ...] = ()
     scripts_go_on: bool = False
     answers: tuple[ev.AnswerRelease, ...] = ()
+    announced: tuple[Update, ...] = ()
 
     @property
     def is_beginning(self) -> bool:
@@ -105,6 +110,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     inventories, backlog = inputs.inventories, inputs.backlog
     ended, dead = inputs.ended, inputs.dead
     state = _inherited(config, inputs.published, now_s, inputs.managed)
+    state = reduce(updates.adopt, inputs.announced, state)
     plan = state.plan
     here = {joined.node: joined for joined in inventories}
     # A node that the last leader believed to be cut off may have kept its lease. It is not among

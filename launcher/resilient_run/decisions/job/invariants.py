@@ -23,13 +23,14 @@ _FOR_PLAN = {
 }
 WAITS: dict[Phase, set[WaitKind | None]] = {
     Phase.FORMING: {None, WaitKind.LAST_CALL, WaitKind.SCALE_UP, *_FOR_PLAN},
-    Phase.RESTORING: {WaitKind.RESTORE},
+    Phase.RESTORING: {WaitKind.RESTORE, WaitKind.PROBATION},
     Phase.RUNNING: {
         None,
         WaitKind.SCALE_UP,
         WaitKind.NEXT_TEST,
         WaitKind.NEXT_START,
         WaitKind.PAUSE,
+        WaitKind.PROBATION,
     },
     Phase.STOPPING: {
         WaitKind.SAME_FAULT,

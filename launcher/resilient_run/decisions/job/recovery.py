@@ -29,6 +29,7 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import Spike, joined_steps
+from resilient.protocol.mesh.parallel import FULLY_SHARDED
 from resilient.protocol.model import (
     INSIDE,
     FaultKind,
@@ -49,6 +50,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
+from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs
 from resilient_run.decisions.faults.policy import (
@@ -67,7 +69,6 @@ from resilient_run.decisions.members.donors import resume_point_with_donors, sta
 from resilient_run.decisions.members.membership import Membership, choose_members, members_of
 from resilient_run.decisions.members.next_members import Found, best_members, find_state, too_few
 from resilient_run.decisions.members.placement import (
-    FULLY_SHARDED,
     PlacedMesh,
     lay_out,
     needs_mesh,
@@ -803,6 +804,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
     plan = _with_code(state, plan)
     draft.set(code=plan.code, first_code={})
+    plan, update = updates.adapt(draft.state, plan)
     _hand_over(draft, plan)
     _make_spares(draft, plan)
     continue_from(draft, plan.generation, point.version)
@@ -821,6 +823,9 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     draft.enter(Phase.RESTORING)
     hand_overs.dismiss_excluded(draft)
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
+    if update is not None:
+        updates.announce(draft, update)
+    draft.set(updated_step=min(draft.state.updated_step, point.step))
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
 

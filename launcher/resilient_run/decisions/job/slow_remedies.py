@@ -31,7 +31,7 @@ def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
         former = [name for name, its in findings.items() if its.is_slow and its.rank in ranks]
         machines.readmit(draft, former, f"the slowness has followed rank {rank} to node {node}")
         return
-    if state.generation.pause_reason:
+    if state.generation.pause_reason or state.probation is not None:
         return
     draft.fault(FaultKind.SLOW, event.worker, state.committed_step, note=event.note)
     draft.set_recovery(remedy=event.remedy)

@@ -28,6 +28,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, from_ranks, from_spans
 from resilient.protocol.ranks import count as count_ranks
+from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.policy import has_other_cause, judge
@@ -65,10 +66,12 @@ def advance(draft: DecisionDraft) -> None:
     pauses.end_if_passed(draft)
     machines.exclude_suspects(draft)
     while True:
+        updates.advance(draft)
         before = draft.state
         _ADVANCE[draft.state.phase](draft)
         if draft.state.phase is before.phase or draft.state.finished:
             pauses.restart_workers(draft)
+            updates.limit_probation(draft)
             return
 
 
@@ -251,6 +254,8 @@ def _give_up_killed(draft: DecisionDraft) -> None:
 
 def is_held_outside(state: JobState) -> bool:
     """Return whether the ranks that have left the generation have copies of its newest step."""
+    if state.probation is not None:
+        return True  # the job would continue from the state of the update
     resumed = state.plan.resume_point.step if state.plan else 0
     return ending.newest_held(state) >= max(state.committed_step, resumed)
 
@@ -276,6 +281,8 @@ def _has_unreported_source(state: JobState) -> bool:
 def _decide(draft: DecisionDraft) -> None:
     """Find the root cause, and begin to form the next generation. Call this when every rank has
     reported or is dead."""
+    if updates.conclude(draft):
+        return
     if draft.state.recovery.renewed:  # the job has decided, and has waited for the old processes
         draft.enter(Phase.COLLECTING)
         return
@@ -364,6 +371,9 @@ def _advance_running(draft: DecisionDraft) -> None:
         return
     if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:
         pause(draft, reason)
+        return
+    if draft.state.probation is not None:  # a scale-up would end it
+        draft.set(wait=None)
         return
     for_test = inspection.watch_standby(draft)
     due_s = None if inspection.is_testing_newcomers(draft.state) else scale_up_due_s(draft.state)

@@ -251,7 +251,7 @@ def choose_members(
 def _last_slots(state: JobState, give_up_waiting: bool) -> tuple[_Draft, bool]:
     """Return the membership with only the slots of the last plan, and whether dead ranks are
     replaced."""
-    replaces = state.config.replace or state.phase is Phase.FORMING
+    replaces = state.config.replace or state.phase is Phase.FORMING or state.probation is not None
     chosen = _Draft(state, give_up_waiting, replaces)
     if chosen.is_few() and not replaces and state.may_grow:
         # There are too few ranks or nodes, so dead ranks are replaced although the options say

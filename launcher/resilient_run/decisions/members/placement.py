@@ -22,7 +22,7 @@ from itertools import chain
 
 from resilient.errors import ConfigError
 from resilient.protocol.mesh.layout import Mesh, MeshLayout, Refusal, choose, fastest
-from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
 from resilient.protocol.model import (
     Group,
     Member,
@@ -37,8 +37,6 @@ from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.donors import as_groups, outside_of
 from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.state import JobState
-
-FULLY_SHARDED = Parallel(shard_data=True)
 
 
 @dataclass(frozen=True)

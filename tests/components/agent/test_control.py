@@ -8,25 +8,26 @@ import msgspec
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Status, WorkerReport
-from resilient_run.agent.drain_requests import SOCKET_NAME, DrainRequests
-from resilient_run.commands.report import connect
+from resilient_run.agent.control import ControlSocket, DrainCommand, DrainRequests
+from resilient_run.commands import tools
 from tests.unit.decisions.job import CONFIG, training
 
 
-def test_a_client_gets_only_the_answer_to_its_own_command(tmp_path):
-    async def drain() -> bytes:
+def test_a_client_gets_only_the_answer_to_its_own_command(tmp_path, capsys):
+    async def drain() -> int:
         loop, requests = asyncio.get_running_loop(), asyncio.Queue()
-        server = DrainRequests(str(tmp_path), "n0", requests.put_nowait)
+        drains = DrainRequests("n0", requests.put_nowait)
+        server = ControlSocket(str(tmp_path), {DrainCommand: drains.serve})
         server.start(loop)
-        with connect(str(tmp_path), SOCKET_NAME, None) as client:
-            client.sendall(b"n1\n")
-            command = (await requests.get()).command
-            server.answer(ev.AnswerRelease("n1", "n0", command + 1, "an older one"))
-            server.answer(ev.AnswerRelease("n1", "n0", command, "this one"))
-            server.close(loop)
-            return client.recv(1024)
+        client = loop.run_in_executor(None, tools.main, ["drain", "n1", str(tmp_path)])
+        command = (await requests.get()).command
+        drains.answer(ev.AnswerRelease("n1", "n0", command + 1, "an older one"))
+        drains.answer(ev.AnswerRelease("n1", "n0", command, "this one"))
+        server.close(loop)
+        return await client
 
-    assert msgspec.json.decode(asyncio.run(drain()), type=ev.AnswerRelease).refusal == "this one"
+    assert asyncio.run(drain()) == 1
+    assert capsys.readouterr().err.endswith("this one\n")
 
 
 def test_a_new_leader_knows_the_answers_since_the_last_plan():

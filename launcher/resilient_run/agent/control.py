@@ -1,0 +1,124 @@
+"""Serves `resilient drain` and `resilient update` through a Unix socket in the run directory.
+
+A client sends its command as one line of JSON, and gets lines of `ControlReply`. No code passes
+through this socket. The rendezvous does not keep a request, or a later leader could carry out one
+that was refused long ago. Instead the agent repeats it while the client waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from typing import Annotated, Any
+
+import msgspec
+
+from resilient.protocol import events as ev
+from resilient_run.output.status import OwnSocket
+
+SOCKET_NAME = "control.sock"
+
+REPEAT_S = 2.0
+MAX_NUMBER = 10**9
+UNKNOWN = 3
+"""The exit code of a command whose result this node does not know."""
+
+
+class DrainCommand(msgspec.Struct, frozen=True, tag=True):
+    """The name of the node that should leave, or of its machine."""
+
+    name: str
+
+
+class UpdateCommand(msgspec.Struct, frozen=True, tag=True):
+    """The options of `resilient update`; see `model.Update`."""
+
+    at_next_fault: bool
+    num_steps: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
+    timeout_s: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
+
+
+class ControlReply(msgspec.Struct, frozen=True):
+    """A line for the user. Only the last one has an exit code."""
+
+    text: str
+    exit_code: int | None = None
+
+
+Respond = Callable[[ControlReply], None]
+CommandHandler = Callable[[Any, Respond], Coroutine[Any, Any, None]]
+"""Carries out a command. It is cancelled when its client has gone."""
+
+
+class ControlSocket:
+    """The socket, from `start` to `close`. handlers: by the class of the command."""
+
+    def __init__(self, directory: str, handlers: Mapping[type[Any], CommandHandler]) -> None:
+        self._socket = OwnSocket(directory, SOCKET_NAME, self._accept)
+        self._handlers = handlers
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._socket.start(loop)
+
+    def _accept(self, client: socket.socket) -> None:
+        task = asyncio.create_task(self._serve(client))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _serve(self, client: socket.socket) -> None:
+        def respond(reply: ControlReply) -> None:
+            with suppress(OSError):
+                client.send(msgspec.json.encode(reply) + b"\n")
+
+        loop = asyncio.get_running_loop()
+        with client, suppress(OSError, ValueError, msgspec.DecodeError):
+            line = await loop.sock_recv(client, 4096)
+            command = msgspec.json.decode(line, type=DrainCommand | UpdateCommand)
+            work = loop.create_task(self._handlers[type(command)](command, respond))
+            tasks: list[asyncio.Task[Any]] = [work, loop.create_task(loop.sock_recv(client, 1))]
+            try:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for task in tasks:
+                    task.cancel()
+                error, _ = await asyncio.gather(*tasks, return_exceptions=True)
+            if isinstance(error, Exception):  # a command must not end the job
+                respond(ControlReply(f"resilient-run has failed with {error!r}", UNKNOWN))
+
+    def close(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._socket.close(loop)
+        for task in self._tasks:
+            task.cancel()
+
+
+class DrainRequests:
+    """The commands `resilient drain` that wait on this node.
+
+    Args:
+        node: the name of this node.
+        ask: takes the events for the leader.
+    """
+
+    def __init__(self, node: str, ask: Callable[[ev.Event], None]) -> None:
+        self._node, self._ask = node, ask
+        self._clients: dict[int, Respond] = {}  # by the number of the command
+
+    async def serve(self, command: DrainCommand, respond: Respond) -> None:
+        number = secrets.randbits(53)
+        self._clients[number] = respond
+        try:
+            while number in self._clients:
+                self._ask(ev.ReleaseRequested(command.name, self._node, number))
+                await asyncio.sleep(REPEAT_S)
+        finally:
+            self._clients.pop(number, None)
+
+    def answer(self, answer: ev.AnswerRelease) -> None:
+        """Send the answer of the leader at once, because this node may be the one that leaves."""
+        if (respond := self._clients.pop(answer.command, None)) is not None:
+            leaves = ControlReply(f"{answer.name} leaves, and the job continues without it", 0)
+            respond(ControlReply(answer.refusal, 1) if answer.refusal else leaves)
