@@ -6,6 +6,7 @@ a node.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -46,10 +47,11 @@ def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ())
 
 def best_members(state: JobState, *, give_up_waiting: bool = False) -> Membership:
     """Return the result of `choose_members`. The nodes with the newest step get ranks, unless they
-    have too few slots. Then they are donors."""
+    have too few slots. Then they are donors. Late ones get new workers in either case."""
     chosen = choose_members(state, give_up_waiting=give_up_waiting)
     if chosen.source_nodes and too_few(state, chosen, chosen.coming):
-        return choose_members(state, give_up_waiting=give_up_waiting, adds_sources=False)
+        others = choose_members(state, give_up_waiting=give_up_waiting, adds_sources=False)
+        return dataclasses.replace(others, late_sources=chosen.late_sources)
     return chosen
 
 
