@@ -718,7 +718,7 @@ def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: An
     return there
 
 
-@mistake((resume_points, "_by_version"), seed=21, **_MESH)
+@mistake((resume_points, "_by_version"), seed=21, nodes=(3,), memory_steps=1, has_mesh=True)
 def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords: Any) -> Any:
     """A shard of another mesh takes the place of a lost shard with the same number."""
     there = right(held, **keywords)
