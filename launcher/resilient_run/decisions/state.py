@@ -197,7 +197,7 @@ class Outage(Struct, frozen=True):
         nodes: those that have failed in the last attempt.
         proven: the suspects that are excluded if the current attempt passes the step.
         scouts: the workers that show whether a new process gets through the preamble.
-        has_tried_processes: ranks have got new processes, or cannot get any.
+        has_tried_processes: ranks have got new processes, or cannot get any. An exchange resets it.
         renew_s, move_s: the values of `waited_s` from which these trials may be repeated.
     """
 

@@ -453,6 +453,7 @@ class Process:
     def leave_with(self, error: ErrorInfo, *, in_collective: bool = False) -> None:
         """Leave the generation with this error or finding, even after an abort."""
         assert self.model is not None
+        self._has_trained |= error.is_outage  # a real worker counts this call, even in its set-up
         if error.anomaly is not None:
             self.cluster.checks.anomaly_checks.on_found(self.model.plan, error.anomaly)
         self._come_out()

@@ -7,8 +7,8 @@ does its former work without an error.** If a few pauses have not helped, the jo
 1. New processes, because a stale handle or a dead connection stays with its process. A rank would
    lose its state if its new process failed in the preamble. So a *scout* tries the preamble first.
 2. An exchange of the failing nodes with others. All ranks get the time to fail in this attempt.
-3. If the error has stayed with the nodes, they hand their ranks over. They are excluded if the very
-   next attempt passes the step.
+3. If the error has stayed with the nodes, also in new processes, they hand their ranks over. They
+   are excluded if the very next attempt passes the step.
 
 Where no exchange is possible, standby nodes take over without a proof. The old nodes then become
 standby nodes, and nothing is recorded. The error of a service moves no rank.
@@ -45,7 +45,7 @@ def after_generation(draft: DecisionDraft, cause: Fault) -> bool:
     if not nodes <= _suspects(draft.state):
         _readmit(draft, _suspects(draft.state), "the outage has also hit other nodes")
     if _has_stayed(draft.state):
-        return _replace_proven(draft, nodes)
+        return _after_exchange(draft, nodes)
     _drop_exchange(draft)
     state, outage = draft.state, _outage(draft.state)
     assert state.plan is not None
@@ -73,7 +73,7 @@ def after_node(draft: DecisionDraft, node: str) -> bool:
 def conclude(draft: DecisionDraft) -> None:
     """Name the nodes with which the error has stayed to the end, so that the next job avoids
     them."""
-    if _has_stayed(draft.state):
+    if _has_stayed(draft.state) and _outage(draft.state).has_tried_processes:
         evidence, nodes = _proof(draft.state).evidence, sorted(_failing_nodes(draft.state))
         draft.do(*(ev.JudgeNode(node, NodeStanding.EXCLUDED, evidence) for node in nodes))
 
@@ -164,6 +164,8 @@ def _move(draft: DecisionDraft, nodes: frozenset[str], cause: Fault) -> bool:
         found = exchange.with_healthy_ranks(state, ranks, finding)
     if found is not None:
         draft.set(exchange=found)
+        _end_scouts(draft)
+        _set(draft, has_tried_processes=False)
         text = f"moving {exchange.in_words(found)}, to see whether the machine is to blame"
         draft.do(ev.MoveRanks(f"{text}: {finding.evidence}"))
     elif not machines.suspect(draft, nodes, finding):
@@ -180,6 +182,17 @@ def _has_stayed(state: JobState) -> bool:
         return False
     sources = {slot.node for slot in last.sources}
     return exchange.has_happened(last, plan) and _failing_nodes(state) <= sources
+
+
+def _after_exchange(draft: DecisionDraft, nodes: frozenset[str]) -> bool:
+    """Try new processes on the nodes with which the error has stayed, and then replace these nodes.
+
+    The first trial may have come while the storage still failed for all nodes.
+    """
+    before = _outage(draft.state)
+    if not before.has_tried_processes and (_renew(draft, nodes) or not before.scouts):
+        return True
+    return _outage(draft.state).has_tried_processes and _replace_proven(draft, nodes)
 
 
 def _replace_proven(draft: DecisionDraft, nodes: frozenset[str]) -> bool:
