@@ -173,6 +173,11 @@ class CodeVersions:
 
     async def _prepare(self, digest: str) -> None:
         if (why := await self.obtain(digest)) and not self._is_current(digest):
+            is_probation = self._plan is not None and self._plan.resume_point.probation is not None
+            if is_probation and not self._has_had_ranks and why not in (_NO_ANSWER, _NOWHERE):
+                # It lacks the code to which the job may return. Its machine is not to blame.
+                self._leave(f"this node does not join the job: {why}")
+                return
             refusal = f"node {self._node} cannot run this code: {why}"
             self.shelf.put(tables.REFUSALS, {digest: refusal}, replaces=True)
             self._refused.add(digest)

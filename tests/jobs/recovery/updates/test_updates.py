@@ -200,7 +200,9 @@ def test_an_update_outlives_its_node_and_two_leaders(start, etcd):
     assert {(line[1], line[3]) for line in job.lines()} == {(0, 1)}
     job.kill(leader())
     job.wait_scale(2)
-    assert "on probation" in leader().ask_status()["update"] and job.worker(leader())
+    assert "on probation" in leader().ask_status()["update"]
+    job.start()  # without a secret, a new node cannot get the old code
+    assert job.agents.pop().wait() == 68, job.seen()
     job.kill(leader())
     job.train_until(lambda: "is done" in job.alive[0].ask_status()["update"], "it is done")
     step = step_in(job.alive[0].ask_status()["update"])
