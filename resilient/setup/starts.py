@@ -78,15 +78,17 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     elif point.follows_update:
         return
     elif point.is_start and options.goes_back and not options.must_go_back():
-        how = (
-            f"{options.roll_back} steps" if options.roll_back else f"to step {options.resume_from}"
-        )
-        say(
-            f"this command has gone back {how} before, so it continues "
-            f"from step {point.step}. To go back again, remove {options.marker}"
-        )
+        _say_gone_back(options, point.step)
     if point.is_start and not options.goes_back:
         _forget_choice(options)
+
+
+def _say_gone_back(options: CheckpointOptions, step: int) -> None:
+    how = f"{options.roll_back} steps" if options.roll_back else f"to step {options.resume_from}"
+    say(
+        f"this command has gone back {how} before, so it continues from step {step}. To go back "
+        f"again, remove {options.marker}"
+    )
 
 
 def finish(options: CheckpointOptions, last_step: int) -> None:

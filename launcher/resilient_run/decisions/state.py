@@ -214,7 +214,7 @@ class Outage(Struct, frozen=True):
     move_s: float = 0.0
 
 
-class Renewal(Struct, frozen=True):
+class RenewalTrial(Struct, frozen=True):
     """The attempt to cure a symptom with new processes; see job/machines.py.
 
     Attributes:
@@ -321,7 +321,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     unhealthy: frozenset[Slot] = frozenset()
     suspects: Mapping[str, Finding] = {}
     broken: Mapping[str, Finding] = {}
-    renewal: Renewal | None = None
+    renewal: RenewalTrial | None = None
     new_ranks: Spans = ()
     exchange: Exchange | None = None
     outage: Outage | None = None

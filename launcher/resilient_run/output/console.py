@@ -455,7 +455,7 @@ def _who(plan: Plan | None, worker: Worker) -> str:
 
 
 def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
-    resume_point, last = plan.resume_point, before.plan
+    resume_point = plan.resume_point
     copies = [its for of_node in before.in_memory.values() for its in of_node]
     if any(its.source == "arena" and resume_point.is_in(its) for its in copies):
         return "the shards in memory" if resume_point.sharding_id else "the memory of the dead rank"
@@ -463,6 +463,12 @@ def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
     # The state of a living rank is at most one step behind that of a lost rank.
     if resume_point.step in in_memory and resume_point.step < committed_step - 1:
         return "a memory checkpoint"
+    return _memory_of_processes(plan, before.plan)
+
+
+def _memory_of_processes(plan: Plan, last: Plan | None) -> str:
+    """Say which of the living processes give the state to the ranks of this plan."""
+    resume_point = plan.resume_point
     if plan.donors and not resume_point.sharding_id:
         return f"the memory of node {plan.donors[0][0].node}"
     source_ranks = {plan.members[rank].worker for rank in resume_point.source_ranks}

@@ -223,12 +223,13 @@ def test_time_that_passed_too_early_is_not_told_on() -> None:
 def test_no_rank_is_late_whose_report_comes_before_the_echo() -> None:
     job = training()
     job.report("n0", ev.HealthCheckFailed(Slot("n0", 0), "too hot"))
-    reports = job.left("w0", 40), job.left("w1@n1", 40)
+    job.feed(job.left("w1@n1", 40))  # the time limit of the other rank has begun now
+    report = job.left("w0", 40)
     job.answers = False
     job.at(job.now_s + 6.0)
     job.answers = True
     echo, written = job.take()
-    lines = [line for event in (written, *reports, echo) for line in job.feed(event)]
+    lines = [line for event in (written, report, echo) for line in job.feed(event)]
     assert lines == ["kill w0", "publish 1: 0=w1@n1; memory 40 from 0"]
 
 

@@ -201,6 +201,8 @@ class Walk:
         held = {
             m.rank: {h.step for h in self.processes[m.worker].state_copies} for m in plan.members
         }
+        for worker, rank in plan.donors:
+            held[rank] |= {h.step for h in self.processes[worker].state_copies}
         newest = max((step for steps in held.values() for step in steps), default=None)
         if plan.resume_point.kind is ResumeKind.MEMORY:
             assert plan.resume_point.step == newest

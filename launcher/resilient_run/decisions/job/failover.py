@@ -117,9 +117,8 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     # these nodes, so it joins again like a new one.
     same = {n for n in state.nodes if n in here and state.incarnations[n] == here[n].incarnation}
     reports = {report.worker: report for node in same for report in here[node].workers}
-    numbers = [report.worker.number for joined in inventories for report in joined.workers]
     draft = DecisionDraft(state, now_s)
-    draft.set(next_number=max([*numbers, state.next_number - 1, inputs.newest_worker]) + 1)
+    draft.set(next_number=_next_number(state, inputs))
     forget_unsent_releases(draft, same)
     for answer in inputs.answers:
         note_answer(draft, answer)
@@ -148,6 +147,12 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     rest = [event for event in backlog if not isinstance(event, ev.SizeFixed)]
     events = (*fixed, *_changes_of_nodes(state, here, same, dead), *rest, *lost)
     return Resumed(draft.state, tuple(draft.effects), events)
+
+
+def _next_number(state: JobState, inputs: FailoverInputs) -> int:
+    """Return a number that no worker of the job has had."""
+    numbers = [report.worker.number for joined in inputs.inventories for report in joined.workers]
+    return max([*numbers, state.next_number - 1, inputs.newest_worker]) + 1
 
 
 def _inherited(

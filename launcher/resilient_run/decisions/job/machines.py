@@ -61,7 +61,7 @@ from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import best_members, find_state, too_few
 from resilient_run.decisions.members.standby import standby_nodes, usable_nodes
 from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState, Renewal
+from resilient_run.decisions.state import JobState, RenewalTrial
 
 MIN_FAULTS, NUM_DEVIATIONS = 3, 4
 """A node has far more faults than the others if it exceeds their mean by this number, and by this
@@ -153,7 +153,9 @@ def _renew(
     if untried and not nodes & tried and _may_be_of_age(draft, verdict, finding, nodes):
         if has_spread:
             _take_back_fault(draft)
-        draft.set(renewal=Renewal(finding, tried | untried, frozenset() if has_spread else nodes))
+        draft.set(
+            renewal=RenewalTrial(finding, tried | untried, frozenset() if has_spread else nodes)
+        )
         return _start_again(draft, finding, untried, may_kill=not tried)
     if has_spread and nodes:
         return _acquits(draft, verdict, "in new processes, and in more than one place")

@@ -435,10 +435,7 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     if wait is None and (unread := _unread_nodes(state, found)):
         yield from _get_readers(state, now_s, chosen, found, unread)
         return
-    # Give up only if no copy of the state can appear any more. A worker that is still starting may
-    # find a checkpoint on disk.
-    may_appear = wait is not None or (chosen.waiting and state.config.persists)
-    if (found.resume_point is None or is_blind) and not may_appear:
+    if (found.resume_point is None or is_blind) and not _may_appear(state, chosen, wait):
         if (action := _without_resume_point(state, found, is_blind)) is not None:
             yield action
             return
@@ -447,6 +444,12 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     if wait is None and chosen.waiting:
         wait = _for_workers(by_s)
     yield wait or for_orphans or _next_plan(state, now_s, chosen, found, by_s)
+
+
+def _may_appear(state: JobState, chosen: Membership, wait: Wait | None) -> bool:
+    """Return whether a copy of the state can still appear. A worker that is still starting may find
+    a checkpoint on disk."""
+    return wait is not None or bool(chosen.waiting and state.config.persists)
 
 
 # ---------------------------------------------------------------- the newest step
