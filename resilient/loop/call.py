@@ -398,6 +398,11 @@ class TrainCall:
         self._approach_loop(step)
         steps.check()
 
+    @property
+    def is_on_probation(self) -> bool:
+        probation = self.generation_context.resume_point.probation
+        return probation is not None and self.context.step < probation.end_step
+
     def _keep_for_update(self, step: int) -> None:
         """Leave the restored state in the memory of the node, if this is all that the generation
         has to do; see decisions/updates.py. Raise Interrupted then."""
@@ -605,7 +610,7 @@ class TrainCall:
                 "also protect a changed loader or value under a new name"
             ).with_traceback(error.__traceback__) from None
         is_new_setting = point.is_start and first.world_size == self.context.first_world_size
-        line = first.describe_changes(is_new_setting=is_new_setting)
+        line = first.note_changes(is_new_setting=is_new_setting or point.follows_update)
         if self.generation_context.rank == 0 and line:
             say(line)
         return step

@@ -156,7 +156,7 @@ class Steps:
         has_loaders: it has protected a loader.
         has_own_checkpoints: see `Loop.use_checkpoints`.
         has_committed: a step was committed in this call.
-        has_optimized: a protected optimizer was about to step in this call, without DiLoCo.
+        has_optimized: a protected optimizer was about to step on probation, without DiLoCo.
         set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
         with_untrained_batch: those of the first two steps that have requested a further batch
@@ -601,7 +601,10 @@ class Steps:
         if not self._has_prepared and not self.is_after_batches and self._is_pause_due():
             self._pause()
             self.check()
-        self._has_prepared = self.has_optimized = True
+        self._has_prepared = True
+        if not self.has_optimized and self._protected.context.withholds(self._context.step):
+            # A gradient scaler always calls a fused optimizer, whose kernel leaves the step out.
+            self.has_optimized = not getattr(optimizer, "found_inf", None)
         self.vote_for_step(optimizer)
 
     def vote_for_step(self, optimizer: Optimizer | None) -> None:

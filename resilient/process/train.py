@@ -182,7 +182,7 @@ def train(
                         raise
                     frames = traceback.extract_tb(error.__traceback__)
                     advice = "Use `return` to end the function, or raise an exception"
-                    if failure.exit_code_of(error):
+                    if failure.exit_code_of(error) and not call.is_on_probation:
                         advice = "The job ends with this exit code"
                     if frames and frames[-1].filename == argparse.__file__:
                         advice = "Parse the arguments before you call the train function"

@@ -479,11 +479,12 @@ class Update(Struct, frozen=True):
         token: a random number, by which the command recognizes its update.
         code, holder: the new version, and the node that has had it first.
         num_steps: the length of the probation.
-        timeout_s: the time that the probation may take besides its steps.
+        timeout_s: the time that each stage may take, besides that for the steps of the probation.
         revision: counts the changes of all updates of the job.
         step: that of the state with which the new code begins; 0 if it is not chosen.
-        num_attempts: the number of probations that a fault has interrupted.
+        num_attempts: the number of its generations that a fault has interrupted.
         problem, cause: why the update has failed.
+        obstacle: until when an update that is ready must wait, for people.
     """
 
     token: int
@@ -498,6 +499,7 @@ class Update(Struct, frozen=True):
     num_attempts: int = 0
     problem: str = ""
     cause: Fault | None = None
+    obstacle: str = ""
 
     @property
     def is_over(self) -> bool:

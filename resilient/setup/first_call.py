@@ -29,6 +29,7 @@ CHOICE = "choice:"
 """The beginning of the keys in `FirstCall.choices`."""
 
 _CLASS = "class"
+_EDITED = "edited:"
 _SEED_KEY = "first_call/seed"
 
 
@@ -48,6 +49,7 @@ class FirstCall(Replicated):
         self.hyperparameters: dict[str, str] = {}
         self.built: dict[str, str] = {}
         self.choices: dict[str, str] = {}
+        self._edited: dict[str, str] = {}  # what the user has changed, by `_EDITED` and the name
         self._settings: dict[object, dict[str, str]] = {}  # of this process, by its place
 
     def compare_settings(self, objects: Mapping[str, Any], place: object) -> None:
@@ -81,17 +83,21 @@ class FirstCall(Replicated):
         if not self.hyperparameters and store.check([_SEED_KEY]):
             self.seed = int(store.get(_SEED_KEY))
 
-    def describe_changes(self, *, is_new_setting: bool) -> str:
+    def note_changes(self, *, is_new_setting: bool) -> str:
         """Return a line about the hyperparameters that differ from the first ones, or "".
 
         Args:
-            is_new_setting: the job was started again with the first number of ranks, so the user
-                has changed them.
+            is_new_setting: the user has changed them, in an update or for a start with the first
+                number of ranks. Later recoveries expect these values.
         """
+        first = self.hyperparameters
+        new = {name: value for name, value in self.built.items() if first.get(name, value) != value}
+        if is_new_setting:
+            self._edited = {_EDITED + name: value for name, value in new.items()}
         changes = [
-            f"{name} is {value} and was {self.hyperparameters[name]}"
-            for name, value in self.built.items()
-            if self.hyperparameters.get(name, value) != value
+            f"{name} is {value} and was {first[name]}"
+            for name, value in new.items()
+            if is_new_setting or self._edited.get(_EDITED + name) != value
         ]
         if not changes:
             return ""
@@ -113,7 +119,7 @@ class FirstCall(Replicated):
     def state_dict(self) -> dict[str, Any]:
         # A flat dictionary is cheap in each commit, and a checkpoint stores it as it is.
         numbers = {"world_size": self.world_size, "seed": self.seed}
-        return {**numbers, **self.hyperparameters, **self.choices}
+        return {**numbers, **self.hyperparameters, **self._edited, **self.choices}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         _check_classes(state, self.built)
@@ -122,6 +128,7 @@ class FirstCall(Replicated):
         self.choices = {
             key: rest.pop(key) for key in state if key.startswith(CHOICE)
         } | self.choices
+        self._edited = {key: rest.pop(key) for key in state if key.startswith(_EDITED)}
         self.hyperparameters = rest
 
 

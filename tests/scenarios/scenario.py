@@ -34,7 +34,7 @@ of each that is inside on these nodes (on all, if none is named).
     cluster 3 2 machines         the nodes run on the machines m0, m1, m2
     command n1                   `resilient drain n1` on node n0. id=: a repeat has the same one
     update new                   `resilient update` with this code; "later": --at-next-fault
-    obtained n0                  the node has the code of the update
+    obtained n0                  the node has the code of the update; "not": it cannot get it
     drain 15 node=n1 unfit       the node leaves because of a health check
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
@@ -222,7 +222,9 @@ def show_effect(effect: ev.Effect) -> str:
         case ev.AnswerRelease(name, _, _, refusal):
             return f"answer {name}: {refusal or 'it leaves'}"
         case ev.AnnounceUpdate(update):
-            return f"update {update.code}: {update.stage.value}"
+            return f"update {update.code}: {update.stage.value}" + ", held up" * bool(
+                update.obstacle
+            )
         case ev.Release(node):
             return f"release {node}"
         case ev.Finish(outcome, cause, _):
@@ -506,7 +508,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "update": _update,
     "obtained": lambda line, state: ev.CodeObtained(
-        line.words[0], state.update.token if state.update else 0
+        line.words[0], state.update.token if state.update else 0, "no file" * ("not" in line.words)
     ),
     "time": lambda line, _: ev.TimePassed(),
 }

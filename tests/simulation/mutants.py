@@ -1167,7 +1167,7 @@ def a_new_leader_forgets_the_update(
 
 
 @mistake((updates, "_have_all_obtained"), seed=0, family="updates")
-def switches_before_the_code_has_spread(right: Callable[..., bool], state: JobState) -> bool:
+def switches_before_the_code_has_spread(right: Callable[..., bool], *_: Any) -> bool:
     """The probation does not wait until all nodes have its code."""
     return True
 

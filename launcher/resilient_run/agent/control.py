@@ -101,15 +101,20 @@ class DrainRequests:
     Args:
         node: the name of this node.
         ask: takes the events for the leader.
+        is_switching: returns whether an update is changing the code of the ranks.
     """
 
-    def __init__(self, node: str, ask: Callable[[ev.Event], None]) -> None:
-        self._node, self._ask = node, ask
+    def __init__(
+        self, node: str, ask: Callable[[ev.Event], None], is_switching: Callable[[], bool]
+    ) -> None:
+        self._node, self._ask, self._is_switching = node, ask, is_switching
         self._clients: dict[int, Respond] = {}  # by the number of the command
 
     async def serve(self, command: DrainCommand, respond: Respond) -> None:
         number = secrets.randbits(53)
         self._clients[number] = respond
+        if self._is_switching():
+            respond(ControlReply("a node with ranks leaves only after the probation of the update"))
         try:
             while number in self._clients:
                 self._ask(ev.ReleaseRequested(command.name, self._node, number))

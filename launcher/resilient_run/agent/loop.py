@@ -110,7 +110,6 @@ class Agent:
         code = code_versions.CodeVersions(
             options.launch, options.node, others, self.console.say, self._give_up
         )
-        self.drains = DrainRequests(options.node, self._ask_leader)
         self.pool = WorkerPool(
             options,
             zygote,
@@ -124,6 +123,7 @@ class Agent:
             fail=self._end_with,
         )
         self.updates = UpdateRequests(self.pool, lambda: self.state, self._ask_leader)
+        self.drains = DrainRequests(options.node, self._ask_leader, self.updates.is_switching)
         self.control = ControlSocket(
             self.logs.run_directory,
             {DrainCommand: self.drains.serve, UpdateCommand: self.updates.serve},

@@ -60,6 +60,10 @@ class UpdateRequests:
         known = self._state().update
         return known.revision if known else 0
 
+    def is_switching(self) -> bool:
+        known = self._state().update
+        return known is not None and known.stage is UpdateStage.SWITCHING
+
     def _check_job(self) -> str:
         """Return the code version of the job. Raise ConfigError if it cannot be updated now."""
         plan, known = self._state().plans.published, self._state().update
@@ -117,7 +121,13 @@ class UpdateRequests:
             self._clients[update.token](ControlReply(update_text(update)))
 
     async def _obtain(self, update: Update) -> None:
-        problem = await self._pool.code.obtain(update.code, update.holder)
+        obtaining = self._pool.code.obtain(update.code, update.holder)
+        try:
+            problem = await within(update.timeout_s, obtaining)
+        except asyncio.TimeoutError:
+            problem = (
+                f"its disk or its peers have not answered in {update.timeout_s:g} s (--timeout)"
+            )
         self._ask(ev.CodeObtained(self._node, update.token, problem))
 
     def end_with_job(self) -> None:

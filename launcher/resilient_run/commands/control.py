@@ -69,7 +69,9 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=int,
         default=int(TORCH_TIMEOUT_S),
         metavar="SECONDS",
-        help="the time for the start of the new code (default: %(default)s)",
+        help="the time limit of each stage: the spare's start, the way of the code to a node, the "
+        "copy of the state, and the probation. The last two also get ten times the usual time of "
+        "the probation's steps (default: %(default)s)",
     )
     update.set_defaults(command=_update)
     for parser in drain, update:

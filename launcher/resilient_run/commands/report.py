@@ -38,7 +38,7 @@ from resilient_run.report.journal import (
 from resilient_run.report.live import page, page_data
 from resilient_run.report.metrics import curve_of
 from resilient_run.report.summary import Summary, summarize
-from resilient_run.report.text import counted, summary_text
+from resilient_run.report.text import counted, summary_text, update_text
 
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0
@@ -130,7 +130,8 @@ def _status(arguments: argparse.Namespace) -> int:
     path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal(running)
     summary, now = summarize(read_journal(path)), _ask(path)
     if now is not None:
-        print(printable(_now_text(now)))
+        is_reported = now.update in map(update_text, summary.updates)
+        print(printable(_now_text(msgspec.structs.replace(now, update="") if is_reported else now)))
     elif summary.outcome is None and not _has_only_followed(summary.journal):
         print("no agent answers: the job was killed")
     _print(arguments.logdir, summary, now)

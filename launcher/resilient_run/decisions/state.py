@@ -292,7 +292,7 @@ class Durable(Struct, frozen=True, kw_only=True):
             and the older ones have made, only the checkpoints count.
         precautions: for the next generation; see job/anomalies.py.
         update: the newest one, even if it is over; see updates.py.
-        obtained: for each node that has the code of an update, its token and the incarnation.
+        obtained: the token, the incarnation and the problem of each node's `CodeObtained`.
         updated_step: older code has made the steps up to this one; 0 without an update.
         num_skips: how often the job has decided to skip steps.
         roll_back: the one in progress. The first committed step after the return resets it.
@@ -351,7 +351,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     distrusted_generation: int = -1
     precautions: Precautions = Precautions()
     update: Update | None = None
-    obtained: Mapping[str, tuple[int, int]] = {}
+    obtained: Mapping[str, tuple[int, int, str]] = {}
     updated_step: int = 0
     num_skips: int = 0
     roll_back: RollBack | None = None
@@ -398,6 +398,7 @@ class GenerationState(Struct, frozen=True):
         num_failed_starts, staff_s: how often an outage has ended workers without a rank, and when
             they are started again.
         has_devices: its ranks train on devices of their own, such as GPUs.
+        free_config: the options before its `SizeFixed`, if it has had one.
         pause_reason: why its ranks were told to pause; "" if they were not.
         pause_by_s: when it is aborted if no rank has paused.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
@@ -421,6 +422,7 @@ class GenerationState(Struct, frozen=True):
     num_failed_starts: int = 0
     staff_s: float = inf
     has_devices: bool = False
+    free_config: Config | None = None
     pause_reason: str = ""
     pause_by_s: float = inf
     waiting: Ranks = 0

@@ -3,8 +3,8 @@
 Theory of operation
 -------------------
 
-When all nodes have the new code, the job pauses, or waits for its next recovery. Two generations
-follow:
+When all nodes with ranks have the new code, the job pauses, or waits for its next recovery. Two
+generations follow:
 
 1. The *keeping generation* has the old code. Its ranks restore the state as after any fault, make
    it a memory checkpoint, and give up their own copies. This is the *state of the update*. It takes
@@ -20,9 +20,11 @@ ranks, and the usual recovery finds the state of the update.
 finished. Each rank scans its state and waits for all others before this commit. So if one rank has
 left earlier, no checkpoint of the new code exists or will appear.
 
-No fault of a probation counts against a slot, a node or the script. If the new code may have
-caused it, the update fails. After a SIGKILL, an outage or the loss of a node, the job begins again
-with a keeping generation, which also replaces the lost copies of the checkpoint.
+No fault of these generations counts against a slot, a node or the script. If the new code may have
+caused it, the update fails. After a SIGKILL or the loss of a node, the job begins again with a
+keeping generation, which also replaces the lost copies of the checkpoint. After an outage, the old
+code must first pass the step. So one outage costs one attempt, and a wrong address in the new code
+does not keep the job waiting.
 
 The leader announces each change of the update in the rendezvous. The next leader and the command
 both read it there, so they cannot disagree about the result.
@@ -52,14 +54,14 @@ from resilient.protocol.model import (
 from resilient.protocol.ranks import bit
 from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import explain, root_cause
+from resilient_run.decisions.faults.policy import explain, outage_among, root_cause
 from resilient_run.decisions.job.ending import has_finished
-from resilient_run.decisions.job.machines import deciding_step
 from resilient_run.decisions.job.orders import abort, pause, staff, wait_for_killed
+from resilient_run.decisions.outages import pauses
 from resilient_run.decisions.state import JobState
 
 MAX_ATTEMPTS = 3
-"""The largest number of probations of one update. New code can also cause a SIGKILL, for example
+"""The largest number of attempts of one update. An update can also cause a SIGKILL, for example
 if it needs too much memory."""
 
 MAX_SLOWDOWN = 10
@@ -89,6 +91,7 @@ def announce(draft: DecisionDraft, update: Update) -> None:
 def _moved(state: JobState, stage: UpdateStage, **changes: Any) -> Update:
     """Return the next revision of the update."""
     assert state.update is not None
+    changes.setdefault("obstacle", "")
     return replace(state.update, stage=stage, revision=state.update.revision + 1, **changes)
 
 
@@ -121,32 +124,52 @@ def handle_request(draft: DecisionDraft, event: ev.UpdateRequested) -> None:
 
 
 def note_obtained(draft: DecisionDraft, event: ev.CodeObtained) -> None:
-    """Note that a node has the new code, or let the update fail if the node cannot get it."""
+    """Note whether a node has the new code. This matters only when the node has ranks."""
     state, update = draft.state, draft.state.update
-    if update is None or update.is_over or update.token != event.token:
-        return
-    if not event.problem:
-        held = update.token, state.incarnations.get(event.node, 0)
-        draft.set(obtained={**state.obtained, event.node: held})
-    elif state.probation is None:  # otherwise only this node is given up, which has no rank
-        _fail(draft, f"node {event.node} cannot get the new code: {event.problem}")
+    if update is not None and not update.is_over and update.token == event.token:
+        answer = update.token, state.incarnations.get(event.node, 0), event.problem
+        draft.set(obtained={**state.obtained, event.node: answer})
 
 
-def _have_all_obtained(state: JobState) -> bool:
+def _problem_of(state: JobState, node: str) -> str | None:
+    """Return why a node cannot get the new code: "" if it has the code, None before its answer."""
     assert state.update is not None
-    token, obtained = state.update.token, state.obtained
-    return all(obtained.get(node) == (token, state.incarnations[node]) for node in state.nodes)
+    answer = state.obtained.get(node)
+    is_current = answer and answer[:2] == (state.update.token, state.incarnations.get(node, 0))
+    return answer[2] if answer and is_current else None
 
 
-def _may_switch(state: JobState, plan: Plan) -> bool:
-    """Return whether nothing else needs the next steps of the old code on the slots of this plan.
+def _have_all_obtained(state: JobState, plan: Plan) -> bool:
+    return all(_problem_of(state, node) == "" for node in plan.nodes)
+
+
+def _obstacle(state: JobState, plan: Plan) -> str:
+    """Say until when the slots of this plan must run the old code; "" if they may switch.
 
     If new code passed the step of a fault during a comparison, a machine would get the blame.
     """
-    if deciding_step(state) or state.roll_back or state.mismatch or state.outage:
+    if _is_in_outage(state):
+        return (
+            "the old code has got past an outage, which resilient status shows. If only the new "
+            "code can do so, stop the job, and start it anew"
+        )
+    if steps := [finding.step for finding in state.open_findings]:
+        return f"step {max(steps)} has shown whether a machine or a process is to blame for a fault"
+    if state.roll_back or state.mismatch:
+        return "the job has returned to an earlier step, and trains again"
+    if state.drain_requested_nodes & plan.nodes or any(map(plan.has_slot, state.excluded)):
+        return "a node has handed over its ranks"
+    return "" if _have_all_obtained(state, plan) else "all nodes with ranks have this code"
+
+
+def _is_in_outage(state: JobState) -> bool:
+    """Return whether an outage holds the job up. After an error in skipped code, the outage stays
+    open until this code runs again, but the job may train for days meanwhile."""
+    if state.outage is None:
         return False
-    must_leave = state.drain_requested_nodes & plan.nodes or any(map(plan.has_slot, state.excluded))
-    return not must_leave and _have_all_obtained(state)
+    has_trained = state.generation.stepped or _is_in(state, UpdateStage.SWITCHING)
+    has_failed = state.recovery.failed_s is not None or outage_among(state.recovery.faults)
+    return bool(has_failed) or not (state.outage.skipped_at and has_trained)
 
 
 # ---------------------------------------------------------------- in a generation
@@ -157,23 +180,59 @@ def advance(draft: DecisionDraft) -> None:
     state = draft.state
     if state.plan is None or state.update is None or state.outcome is not None:
         return
-    if _is_in(state, UpdateStage.SPREADING) and _have_all_obtained(state):
-        announce(draft, _moved(state, UpdateStage.READY))
+    if _is_in(state, UpdateStage.SPREADING, UpdateStage.READY):
+        _advance_waiting(draft, state.plan, state.update)
     if state.probation is not None:
         _advance_probation(draft, state.plan, state.probation)
-    elif state.phase is Phase.RUNNING and state.plan.resume_point.only_keeps:
-        abort(draft, "the ranks are ready for the new code")
-    elif _is_pause_due(draft.state, state.plan):
+    elif state.plan.resume_point.only_keeps:
+        _advance_keeping(draft)
+    elif _is_pause_due(draft.state):
         pause(draft, "the training pauses for the update")
 
 
-def _is_pause_due(state: JobState, plan: Plan) -> bool:
+def _advance_waiting(draft: DecisionDraft, plan: Plan, update: Update) -> None:
+    """Announce what the update waits for, or let it fail if a node with ranks lacks its code."""
+    state = draft.state
+    awaits_plan = state.phase is not Phase.RUNNING or (update.at_next_fault and not update.obstacle)
+    if awaits_plan and update.stage is UpdateStage.READY:
+        return  # `adapt` decides, so that no event until then needs a look at all nodes
+    for node in plan.nodes:
+        if problem := _problem_of(state, node):
+            _fail(draft, f"node {node} cannot get the new code: {problem}")
+            return
+    is_ready = update.stage is UpdateStage.READY or _have_all_obtained(state, plan)
+    if is_ready and (change := _waiting(state, plan, update.num_attempts)):
+        announce(draft, change)
+
+
+def _waiting(state: JobState, plan: Plan, num_attempts: int) -> Update | None:
+    """Return the revision in which the update is ready and waits; None if nothing is new."""
+    assert state.update is not None
+    obstacle = _obstacle(state, plan)
+    if (state.update.stage, state.update.obstacle) == (UpdateStage.READY, obstacle):
+        return None
+    return _moved(state, UpdateStage.READY, step=0, num_attempts=num_attempts, obstacle=obstacle)
+
+
+def _is_pause_due(state: JobState) -> bool:
     assert state.update is not None
     if state.update.stage is not UpdateStage.READY or state.update.at_next_fault:
         return False
     trains = state.phase is Phase.RUNNING and state.generation.stepped and not state.roster.finished
     is_left_alone = state.drain is None and not state.generation.pause_reason
-    return trains and is_left_alone and _may_switch(state, plan)
+    return trains and is_left_alone and not state.update.obstacle
+
+
+def _advance_keeping(draft: DecisionDraft) -> None:
+    state = draft.state
+    if state.phase is Phase.RUNNING:
+        abort(draft, "the ranks are ready for the new code")
+    elif state.phase is Phase.RESTORING and draft.now_s >= _end_by_s(state):
+        taken_s = _end_by_s(state) - state.generation.began_s
+        problem = f"the state was not kept for a return in {taken_s:.0f} s (--timeout)"
+        if _is_in(state, UpdateStage.SWITCHING):
+            announce(draft, _moved(state, UpdateStage.FAILED, step=0, problem=problem))
+        abort(draft, problem)
 
 
 def _advance_probation(draft: DecisionDraft, plan: Plan, probation: Probation) -> None:
@@ -193,19 +252,23 @@ def _advance_probation(draft: DecisionDraft, plan: Plan, probation: Probation) -
 
 
 def _end_by_s(state: JobState) -> float:
-    """Return the time limit of the probation. No hang timeout ends a loop of all ranks."""
+    """Return the time limit of either generation. No hang timeout ends a loop of all ranks."""
     assert state.update is not None
     steps_s = MAX_SLOWDOWN * state.update.num_steps * (state.usual_step_s or 0.0)
     return state.generation.began_s + state.update.timeout_s + steps_s
 
 
-def limit_probation(draft: DecisionDraft) -> None:
-    """Let a probation wake the coordinator at its time limit. Call this after all transitions."""
+def limit_generation(draft: DecisionDraft) -> None:
+    """Wake the coordinator at the time limit of the update. Call this after all transitions."""
     state = draft.state
-    is_inside = state.phase in (Phase.RESTORING, Phase.RUNNING)
-    if state.probation is not None and is_inside and state.deadline_s is None:
+    if state.phase not in (Phase.RESTORING, Phase.RUNNING) or state.deadline_s is not None:
+        return
+    if state.probation is not None:
         text = f"the new code to reach step {state.probation.end_step}"
         draft.set(wait=Wait(WaitKind.PROBATION, text, _end_by_s(state)))
+    elif state.plan is not None and state.plan.resume_point.only_keeps:
+        text = "the ranks to keep the state for the update"
+        draft.set(wait=Wait(WaitKind.RESTORE, text, _end_by_s(state)))
 
 
 def _replace_waiting(draft: DecisionDraft) -> None:
@@ -231,13 +294,11 @@ def conclude(draft: DecisionDraft) -> bool:
     state = draft.state
     assert state.plan is not None
     if state.probation is None:
-        has_kept = state.plan.resume_point.only_keeps and not state.recovery.faults
-        if has_kept:
-            draft.enter(Phase.COLLECTING)
-        return has_kept
+        return state.plan.resume_point.only_keeps and _conclude_keeping(draft)
     # Ranks that are all cut off may have passed the probation. The next resume point shows this.
     if _is_in(state, UpdateStage.SWITCHING) and state.generation.is_step_known:
         _judge(draft)
+    _free_size(draft, state.probation)
     if state.roster.alive and state.drain is None:  # after a stop, they must write the checkpoint
         draft.kill_ranks(state.roster.alive, OTHER_CODE)
         wait_for_killed(draft)
@@ -247,15 +308,47 @@ def conclude(draft: DecisionDraft) -> bool:
     return True
 
 
+def _conclude_keeping(draft: DecisionDraft) -> bool:
+    """Skip the verdict, unless it must deal with wrong numbers or an outage. Return whether it is
+    skipped. A fault that does not come from the update will come again without the update."""
+    if draft.state.has_anomaly or any(fault.is_outage for fault in draft.state.recovery.faults):
+        return False
+    _note_cause(draft)
+    draft.enter(Phase.COLLECTING)
+    return True
+
+
+def _note_cause(draft: DecisionDraft) -> Fault | None:
+    """Choose the root cause of the generation, and return it."""
+    state, faults, stacks = draft.state, draft.state.recovery.faults, draft.state.recovery.stacks
+    if (cause := outage_among(faults) or root_cause(faults)) is None:
+        return None
+    cause = explain(state, cause)
+    if cause.hang and cause.began_s is None:  # no hang detector has found it, but the time limit
+        cause = replace(cause, began_s=faults[0].seen_s - stacks[0].stall_s)
+    if cause != state.root_cause:
+        draft.set(root_cause=cause)
+    return cause
+
+
+def _free_size(draft: DecisionDraft, probation: Probation) -> None:
+    """Take back a `SizeFixed` of the new code, unless a rank that is cut off may have passed."""
+    state, generation = draft.state, draft.state.generation
+    is_early = generation.is_step_known and generation.step + 1 < probation.end_step
+    if generation.free_config is not None and (is_early or _is_in(state, UpdateStage.FAILED)):
+        precautions = replace(state.precautions, keeps_size=False)
+        draft.set(config=generation.free_config, precautions=precautions)
+
+
 def _judge(draft: DecisionDraft) -> None:
     """Let the update fail, unless its probation should be tried again."""
-    state, cause = draft.state, root_cause(draft.state.recovery.faults)
-    if cause is not None and (cause := explain(state, cause)) != state.root_cause:
-        draft.set(root_cause=cause)
+    state, cause = draft.state, _note_cause(draft)
     if state.drain is not None:
         _fail(draft, "the job was stopped in the probation")
     elif cause is not None and _may_be_of_code(cause):
         _fail(draft, "the new code has failed", cause)
+    elif cause is not None and cause.error is not None and cause.is_outage:
+        pauses.note_failed_probation(draft, cause.error)
 
 
 def _may_be_of_code(fault: Fault) -> bool:
@@ -283,21 +376,22 @@ def adapt(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
 def _next_stage(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
     update, last, point = state.update, state.plan, plan.resume_point
     assert update is not None and last is not None
-    num_attempts = update.num_attempts
+    num_attempts, faults = update.num_attempts, state.recovery.faults
+    was_keeping = last.resume_point.only_keeps and update.stage is UpdateStage.SWITCHING
     if state.probation is not None:
         may_be_written = point.kind is ResumeKind.MEMORY or not state.generation.is_step_known
         if point.step >= state.probation.end_step and may_be_written:
             return replace(plan, code=update.code), _moved(state, UpdateStage.DONE)
         num_attempts += state.precautions.way <= last.resume_point.precautions.way
-        if num_attempts >= MAX_ATTEMPTS:
-            problem = f"faults have interrupted {num_attempts} probations"
-            cause = root_cause(state.recovery.faults)
-            return plan, _moved(state, UpdateStage.FAILED, problem=problem, cause=cause)
-    if not point.step or not _may_switch(state, plan):
-        waiting = _moved(state, UpdateStage.READY, step=0, num_attempts=num_attempts)
-        return plan, None if update.stage is UpdateStage.READY else waiting
-    is_same = (plan.runs, plan.mesh) == (last.runs, last.mesh) and not state.recovery.faults
-    if not (last.resume_point.only_keeps and is_same):
+    elif was_keeping:
+        num_attempts += bool(faults)
+    if num_attempts >= MAX_ATTEMPTS:
+        problem, cause = f"faults have interrupted {num_attempts} attempts", root_cause(faults)
+        failed = _moved(state, UpdateStage.FAILED, step=point.step, problem=problem, cause=cause)
+        return plan, failed
+    if not point.step or _obstacle(state, plan):
+        return plan, _waiting(state, plan, num_attempts)
+    if faults or not was_keeping or (plan.runs, plan.mesh) != (last.runs, last.mesh):
         keeping = replace(plan, resume_point=replace(point, only_keeps=True))
         changes = {"step": point.step, "num_attempts": num_attempts}
         return keeping, _moved(state, UpdateStage.SWITCHING, **changes)

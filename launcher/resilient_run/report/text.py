@@ -264,7 +264,10 @@ def update_text(update: Update) -> str:
     name, step, cause = f"the update to code {update.code}", update.step, update.cause
     match update.stage:
         case UpdateStage.SPREADING:
-            return f"{name} waits until all nodes have this code"
+            return f"{name} waits until all nodes with ranks have this code"
+        case UpdateStage.READY if update.obstacle:
+            fault = " for a fault, but at least" * update.at_next_fault
+            return f"{name} waits{fault} until {update.obstacle}"
         case UpdateStage.READY:
             return f"{name} waits for {'the next fault' if update.at_next_fault else 'a pause'}"
         case UpdateStage.SWITCHING:

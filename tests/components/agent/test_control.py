@@ -16,7 +16,7 @@ from tests.unit.decisions.job import CONFIG, training
 def test_a_client_gets_only_the_answer_to_its_own_command(tmp_path, capsys):
     async def drain() -> int:
         loop, requests = asyncio.get_running_loop(), asyncio.Queue()
-        drains = DrainRequests("n0", requests.put_nowait)
+        drains = DrainRequests("n0", requests.put_nowait, lambda: False)
         server = ControlSocket(str(tmp_path), {DrainCommand: drains.serve})
         server.start(loop)
         client = loop.run_in_executor(None, tools.main, ["drain", "n1", str(tmp_path)])

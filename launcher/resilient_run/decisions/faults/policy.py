@@ -181,14 +181,14 @@ def _places_of_cause(state: JobState) -> set[Symptom]:
 
 def _cause_of(state: JobState) -> Fault | None:
     """Return the root cause of the generation, with all that the job knows about it."""
-    cause = _outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
+    cause = outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
     if cause is not None:
         cause = _without_excuse(state, explain(state, cause))
         cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
     return cause
 
 
-def _outage_among(faults: Sequence[Fault]) -> Fault | None:
+def outage_among(faults: Sequence[Fault]) -> Fault | None:
     """Return the first fault of an outage, if all other faults may have followed from it."""
     first = None
     for fault in faults:

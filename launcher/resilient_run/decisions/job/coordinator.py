@@ -487,6 +487,7 @@ def _size_fixed(draft: DecisionDraft, event: ev.SizeFixed) -> None:
         return
     precautions = replace(state.precautions, keeps_size=True)
     draft.set(precautions=precautions, config=state.config.fixed_to(state.plan))
+    draft.set_generation(free_config=state.config)
     what = "mesh" if state.plan.mesh else "size"
     draft.why(f"the job keeps its {what}" + (event.why and f", because {event.why}"))
     if state.phase is Phase.RUNNING:

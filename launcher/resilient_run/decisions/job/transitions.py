@@ -71,7 +71,7 @@ def advance(draft: DecisionDraft) -> None:
         _ADVANCE[draft.state.phase](draft)
         if draft.state.phase is before.phase or draft.state.finished:
             pauses.restart_workers(draft)
-            updates.limit_probation(draft)
+            updates.limit_generation(draft)
             return
 
 
@@ -369,11 +369,11 @@ def _advance_running(draft: DecisionDraft) -> None:
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
+    if draft.state.probation is not None and not draft.state.generation.pause_reason:
+        draft.set(wait=None)  # `resilient drain` and a scale-up wait, or its steps would be lost
+        return
     if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:
         pause(draft, reason)
-        return
-    if draft.state.probation is not None:  # a scale-up would end it
-        draft.set(wait=None)
         return
     for_test = inspection.watch_standby(draft)
     due_s = None if inspection.is_testing_newcomers(draft.state) else scale_up_due_s(draft.state)

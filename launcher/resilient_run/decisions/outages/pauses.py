@@ -70,6 +70,13 @@ def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None
         draft.set_generation(num_failed_starts=number, staff_s=draft.now_s + pause_s)
 
 
+def note_failed_probation(draft: DecisionDraft, error: ErrorInfo) -> None:
+    """Let the old code find out whether there is an outage. New code must not end the job, so its
+    failure is no attempt."""
+    if draft.state.outage is None:
+        draft.set(outage=Outage(_in_words(error), draft.state.committed_step))
+
+
 def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
     """Begin a pause, because this node could not do its part for the next plan."""
     _count_failure(draft, text)

@@ -98,7 +98,7 @@ def start(launcher, tmp_path, capfd):
 
 
 @pytest.mark.parametrize("layout", ["fsdp", slow("ddp")])
-def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, layout):
+def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, capfd, layout):
     disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=2"
     disk = disk if layout == "fsdp" else ()  # without a directory, a checkpoint has fewer names
     job = start(layout, "--spares=0", "--memory-checkpoint-every=1", *disk)
@@ -111,6 +111,8 @@ def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, 
     job.wait_steps(1)
     job.edit(2)
     line = job.expect(0, "is done")
+    assert tools.main(["status", str(job.agents[0].directory / "logs")]) == 0
+    assert capfd.readouterr().out.count(line) == 1
     run = job.end()
     job.assert_bits(step_in(line))
     made = Counter((step, rank) for step, _, rank, scale in job.lines() if scale != 9)
@@ -129,8 +131,10 @@ def test_each_kind_of_mistake_is_taken_back_and_nobody_is_blamed(start):
         "other mesh": "cannot change parallel=",
         "fails in ranks": "raised SystemExit: 7",
         "skips": "each optimizer step was left out",
+        "overflows": "each optimizer step was left out",
+        "exits": r"sys.exit\(3\). Use `return`",
         "SIGSEGV": "SIGSEGV",
-        "SIGKILL": "faults have interrupted 3 probations",
+        "SIGKILL": "faults have interrupted 3 attempts",
     }
     for mistake, text in mistakes.items():
         job.edit(9, mistake)
@@ -142,6 +146,7 @@ def test_each_kind_of_mistake_is_taken_back_and_nobody_is_blamed(start):
     run = job.end()
     job.assert_bits()
     assert run.world_size == 2
+    assert re.search(r"in make_mistake.*\n  phases in ms: detect \d", run.stderr), run.text()
     assert not any(map(run.effects, ("ExcludeSlot", "JudgeNode", "MoveRanks", "CountFault")))
 
 
@@ -162,7 +167,8 @@ def test_a_stop_gives_the_probation_up_and_the_end_of_the_training_passes_it(sta
     job.edit(3)
     command = job.begin(ENDLESS_PROBATION)
     job.wait_scale(3)
-    job.end()
+    told = job.end().stderr
+    assert told.count("has new arguments") == 2 and "other hyperparameters" not in told, told
     code, last_line = job.result(command)
     assert code == 0 and max(steps_in(tmp_path / "disk")) == job.step + 1, job.seen()
     job.assert_bits(step_in(line), step_in(last_line))

@@ -41,7 +41,8 @@ def build():
     wrap = fully_shard if args.layout == "fsdp" else nn.parallel.DistributedDataParallel
     model = wrap(model)
     torch.manual_seed(1 + dist.get_rank())
-    return model, torch.optim.AdamW(model.parameters(), lr=0.01)
+    # The restored state overwrites a new rate.
+    return model, torch.optim.AdamW(model.parameters(), lr=SCALE / 100, fused=args.layout == "ddp")
 
 
 def make_loader():
@@ -52,8 +53,14 @@ def make_loader():
 
 def train(model, optimizer, batch, target):
     optimizer.zero_grad()
-    (model(batch) - target).square().mean().backward()
-    optimizer.step()
+    loss = (model(batch) - target).square().mean()
+    if MISTAKE == "overflows":
+        scaler = torch.amp.GradScaler("cpu")
+        scaler.scale(loss * torch.nan).backward()
+        scaler.step(optimizer)
+    else:
+        loss.backward()
+        optimizer.step()
 
 
 def is_last(step):
@@ -69,6 +76,8 @@ def make_mistake(rank):
     """Return a term for the target."""
     if MISTAKE == "raises" and rank == 1:
         raise ZeroDivisionError("a mistake")
+    if MISTAKE == "exits":
+        sys.exit(3)
     if MISTAKE in ("SIGSEGV", "SIGKILL") and rank == 1:
         os.kill(os.getpid(), signal.Signals[MISTAKE])
     while MISTAKE == "hangs" and rank == 1:

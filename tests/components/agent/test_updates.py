@@ -1,0 +1,21 @@
+"""The part of an agent in an update."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+from resilient.protocol.model import Update
+from resilient_run.agent.updates import UpdateRequests
+from resilient_run.decisions.cluster.node_messages import FollowUpdate
+
+
+def test_a_node_whose_disk_hangs_answers_at_the_time_limit():
+    async def answer():
+        pool, events = Mock(), asyncio.Queue()
+        pool.code.obtain = lambda *_: asyncio.Event().wait()
+        requests = UpdateRequests(pool, Mock(), events.put_nowait)
+        requests.follow(FollowUpdate(Update(1, "new", "n0", False, 20, timeout_s=0.0), True))
+        return await events.get()
+
+    assert "--timeout" in asyncio.run(answer()).problem
