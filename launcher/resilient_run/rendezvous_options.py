@@ -40,7 +40,7 @@ _IGNORED = (
     "use_libuv",
 )
 """Keys of torchrun that have no effect here, because `resilient-run` does not need them."""
-_C10D_KEYS = ("is_host", "secret_file")
+_C10D_KEYS = ("is_host",)
 """Keys that only the backend c10d has."""
 _TIMES = {
     "join_timeout": "min_nodes_timeout_s",
@@ -60,7 +60,7 @@ class RendezvousOptions:
         backend: "memory" (a job on one node), "etcd3" or "c10d".
         run_id: the id of the job. It is the same on all nodes.
         spec: options that must be the same on all nodes. See resilient_run.rendezvous.JobSpec.
-        secret: the secret of the job, for c10d. b"": there is none. With etcd, the job makes one.
+        secret: the secret that the user has given to all nodes. b"": there is none.
         etcd: the `EtcdOptions`, for etcd3.
         host, port: the endpoint, for c10d.
         is_host: whether this node serves the rendezvous, for c10d. None: it does if `host` is an
@@ -79,13 +79,6 @@ class RendezvousOptions:
     is_host: bool | None = None
     ttl_s: int = 10
     connect_timeout_s: float = 60.0
-
-    @property
-    def keeps_strangers_out(self) -> bool:
-        """Whether a node needs a secret, a password or a certificate to join the job."""
-        if self.etcd is None:
-            return bool(self.secret)
-        return bool(self.etcd.user or (self.etcd.tls and self.etcd.tls.cert))
 
     @property
     def has_peers(self) -> bool:
@@ -115,7 +108,7 @@ def read(args: Any, secret: str | None) -> RendezvousOptions:
             raise ConfigError(f"--node-rank {args.node_rank}: with one node it can only be 0")
         return RendezvousOptions(run_id=run_id or _new_run_id(args))
     if backend == "etcd3":
-        options = _etcd(args, conf, run_id)
+        options = _etcd(args, conf, run_id, secret)
     elif backend in ("c10d", "static"):
         options = _c10d(args, conf, run_id or "none", secret)
     elif backend in ("etcd", "etcd-v2"):
@@ -140,14 +133,14 @@ def _new_run_id(args: Any) -> str:
     return f"{readable}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
 
 
-def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
+def _etcd(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
     if not args.rdzv_endpoint:
         raise ConfigError("--rdzv-backend etcd3 needs --rdzv-endpoint HOST:PORT[,HOST:PORT...]")
     etcd, _ = etcd_options.etcd_options(args.rdzv_endpoint, conf)
     if not run_id:  # two jobs in one etcd would have the same id
         raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
     _refuse_keys(conf, _C10D_KEYS)
-    return RendezvousOptions("etcd3", run_id, etcd=etcd)
+    return RendezvousOptions("etcd3", run_id, secret=_secret(conf, secret), etcd=etcd)
 
 
 def _c10d(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
@@ -214,7 +207,7 @@ def read_conf(text: str) -> dict[str, str]:
         write("resilient-run: ignoring the quotes around the value of --rdzv-conf")
         text = text[1:-1]
     conf = parse_rendezvous_config(text)
-    known = {*_TIMES, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, "connect_timeout"}
+    known = {*_TIMES, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, "connect_timeout", "secret_file"}
     unknown = []
     for key in conf.keys() - known:
         close = difflib.get_close_matches(key, known, n=1)

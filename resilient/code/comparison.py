@@ -15,7 +15,6 @@ from resilient.errors import ConfigError
 
 def own_description() -> bytes:
     """Return what this rank runs, at the end of its set-up."""
-    CODE.end_set_up()
     return json.dumps(CODE.describe(), sort_keys=True).encode()
 
 

@@ -6,14 +6,16 @@ process of each node takes a version (version.py) and puts it on the shelf (shel
 chooses one of these versions for the job. From then on, each import gets its source from the shelf.
 Only the source is replaced, so a module has its usual path and its usual loader.
 
-A file is *generated* if the script makes it. Such a file is always read from disk, and is never
-compared. Linux does not say who has written a file, so these three kinds count as generated:
+**A file of the version is taken from the version, whenever and by whomever it was changed.** Only
+the script can make an exception. Such a *generated* file is read from disk, and is never compared:
 
-* a file that is written while a process sets up, and that no process has imported before;
-* a file that has changed when a process loads it a second time, as with `importlib.reload`;
-* a file that has the line `NOT_KEPT`.
+* a file that has the line `NOT_KEPT`;
+* a file that has changed when a process loads it a second time, as with `importlib.reload`. A line
+  names this file.
 
-A line names each file for which this may have been the wrong choice.
+A file that is newer than the job does not get into the first version, because the script may write
+another one in each process. Only a time stamp says so. Therefore, a line names such a file if it
+lies among the modules of the script.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import importlib
 import io
 import linecache
 import os
+import re
 import runpy
 import sys
 import time
@@ -35,7 +38,7 @@ from typing import Any
 
 from resilient.code import shelf as tables
 from resilient.code import version as versions
-from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to
+from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to, source_key
 from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
 from resilient.imports import is_library
@@ -43,6 +46,7 @@ from resilient.patches import around, patch
 from resilient.stderr import say
 
 NOT_KEPT = "# resilient: read from disk"
+_ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"
 POLL_S = 0.005
 _CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE
 _SKEW_NS = 10**9  # the clock of a file server may be ahead by so much
@@ -66,13 +70,12 @@ class ProcessCode:
         self._is_of_job = False  # the leader has named `digest`
         self._package = ""  # that of `-m`, which belongs to the script even if it is installed
         self._first_path: list[str] = []
-        self._generated: set[str] = set()  # the paths of those that came before the version
+        self._new: set[str] = set()  # the paths of new files that it has loaded without a version
         self._kept_folders: set[str] = set()
         self._loads: set[tuple[str, str]] = set()  # modules and paths, without those of older calls
         self._loads_of_preamble: set[tuple[str, str]] | None = None
         self._run: tuple[object, bytes | None] = None, None  # see `_open_code`
-        self._set_ups: list[tuple[int, int]] = []  # from when to when this process has set up
-        self._set_up_ns: int | None = None  # since when it does so now
+        self._begun_ns = 0
 
     # ------------------------------------------------------------ the life of a process
 
@@ -102,12 +105,11 @@ class ProcessCode:
         self._first_path, self._is_of_job = sys.path[1:], bool(digest)
         self.digest = digest or self._shelf.text(tables.FIRST, "")
         version = self._wait_for(self.digest) if self.digest else None
-        self._set_up_ns = time.clock_gettime_ns(_CLOCK_OF_FILES)
+        self._begun_ns = time.clock_gettime_ns(_CLOCK_OF_FILES)
         return version is None or self._use(self.digest, version)
 
     def reach_train_function(self) -> None:
         """Take a version, unless this process has one."""
-        self.end_set_up()
         if self._has_begun and self._version is None:
             try:
                 digest, version = self._take(self.digest)
@@ -127,14 +129,8 @@ class ProcessCode:
                 return False
             if not self._use(digest, self._wait_for(digest) or self._take(digest)[1]):
                 return False
-        self._is_of_job, self._set_up_ns = True, time.clock_gettime_ns(_CLOCK_OF_FILES)
+        self._is_of_job = True
         return True
-
-    def end_set_up(self) -> None:
-        """Note that the script waits or trains, so that a changed file is an edit from now on."""
-        if self._set_up_ns is not None:
-            self._set_ups.append((self._set_up_ns, time.time_ns()))
-            self._set_up_ns = None
 
     def describe(self) -> dict[str, tuple[str, bool]]:
         """Return the releases and the checksums that the ranks compare; see comparison.py."""
@@ -160,7 +156,8 @@ class ProcessCode:
 
     def _take(self, lost: str) -> tuple[str, CodeVersion]:
         """Return the version of this node's files. lost: the digest that it gets, or ""."""
-        shelf, until_s = self._shelf, time.monotonic() + versions.SEARCH_S
+        # The others wait for longer than a search can take, or each would repeat a slow one.
+        shelf, until_s = self._shelf, time.monotonic() + 2 * versions.SEARCH_S
         self._note_loaded()
         pid = shelf.claim(f"search {lost}")
         while True:
@@ -172,8 +169,13 @@ class ProcessCode:
                 continue
             roots = map(self._folders.name_of_folder, self._roots())
             releases = versions.installed_releases(self._first_path)
-            own = self._own_files()
-            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
+            own, new = self._own_files(), map(self._folders.name_of, self._new)
+            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases, new)
+            if version.gap:
+                self._say_once(
+                    f"the search for the script's modules is incomplete: {version.gap}. An edit "
+                    "may reach a module that the job has not imported yet"
+                )
             version.put_on(shelf, lost or version.digest)
             shelf.put(tables.FIRST, {"": lost or version.digest})
 
@@ -194,7 +196,8 @@ class ProcessCode:
         if any(version.files.get(name, value) != value for name, value in checksums.items()):
             return False
         self._note_loaded()
-        for name in own.keys() - version.files.keys():
+        unknown, new = own.keys() - version.files.keys(), set(map(self._folders.name_of, self._new))
+        for name in unknown - new:
             self._add(digest, name, own[name])
         if self._version is None:
             if sys.excepthook is sys.__excepthook__:  # this one would show the lines on disk
@@ -206,19 +209,26 @@ class ProcessCode:
         self.digest, self._version = digest, version
         folders = {os.path.dirname(name) for name in version.files}
         self._kept_folders = set(map(self._folders.path_of, folders))
+        for name in sorted(unknown & new):
+            self._say_new(name)
         return True
 
     def _own_files(self) -> dict[str, bytes]:
         """Return the loaded files that are not generated, by their names."""
-        name_of = self._folders.name_of
-        generated = self._shelf.keys(GENERATED).union(map(name_of, self._generated))
+        name_of, generated = self._folders.name_of, self._shelf.keys(GENERATED)
         files = {name_of(path): source for path, source in dict(self.loaded).items()}
+        generated.update(name for name in files if _opts_out(files[name]))
         return {name: source for name, source in files.items() if name not in generated}
 
     def _note_loaded(self) -> None:
-        name_of, loaded = self._folders.name_of, self.loaded
-        self._note(GENERATED, {name_of(path): checksum(loaded[path]) for path in self._generated})
+        for path, source in dict(self.loaded).items():
+            if _opts_out(source):
+                self._note_generated(self._folders.name_of(path), source)
         self._note(IMPORTED, dict.fromkeys([*self._own_files(), *_imported_releases()], ""))
+
+    def _note_generated(self, name: str, source: bytes) -> None:
+        self._note(GENERATED, {name: checksum(source)})
+        self._note(tables.loads_of(name), {checksum(source): ""})
 
     def _note(self, table: str, values: dict[str, str]) -> None:
         with suppress(OSError):  # a full memory must not fail an import
@@ -226,8 +236,7 @@ class ProcessCode:
 
     def _add(self, digest: str, name: str, source: bytes) -> None:
         with suppress(OSError):  # the ranks still compare the file
-            self._shelf.put(SOURCES, {checksum(source): source})
-            self._shelf.put(additions_to(digest), {name: checksum(source)})
+            self._shelf.put(additions_to(digest), versions.keep(self._shelf, {name: source}))
 
     # ------------------------------------------------------------ choosing the source of a file
 
@@ -237,10 +246,8 @@ class ProcessCode:
         if self._version is not None:
             with suppress(FileNotFoundError):  # a daemon of the script has outlived the agent
                 source = self._choose(module, path, source)
-        elif source is not None:
-            is_written = module != "__main__" and self._is_of_set_up(path)
-            if is_written or _opts_out(source):
-                self._generated.add(path)
+        elif module != "__main__" and self._is_new(path):
+            self._new.add(path)
         if source is not None:
             self.loaded[path] = source
             self._loads.add((module, path))
@@ -249,9 +256,9 @@ class ProcessCode:
 
     def _choose(self, module: str, path: str, on_disk: bytes | None) -> bytes | None:
         name = self._folders.name_of(path)
-        kept = self._shelf.get(SOURCES, self._checksum_of(name))
+        kept = self._shelf.get(SOURCES, source_key(name, self._checksum_of(name)))
         if on_disk is not None and self._is_generated(module, path, on_disk, kept):
-            self._note(GENERATED, {name: checksum(on_disk)})
+            self._note_generated(name, on_disk)
             return on_disk
         is_first = not self._shelf.has(IMPORTED, name)
         self._note(IMPORTED, {name: ""})
@@ -259,22 +266,19 @@ class ProcessCode:
             return None if on_disk is None else self._take_unknown(name, path, on_disk)
         if kept != on_disk:
             text = f"{name} is different on disk, but the job keeps its own version of each module"
-            advice = f". If the script writes this file, give it the line `{NOT_KEPT}`"
-            self._say_once(text + advice * is_first, topic="" if is_first else "edits")
+            self._say_once(text + f". {_ADVICE}" * is_first, topic="" if is_first else "edits")
         return kept
 
     def _is_generated(self, module: str, path: str, on_disk: bytes, kept: bytes | None) -> bool:
-        name, is_of_set_up = self._folders.name_of(path), self._is_of_set_up(path)
+        name = self._folders.name_of(path)
         if _opts_out(on_disk if kept is None else kept):
             return True
         if first := self._shelf.text(GENERATED, name):
             has_changed = first != checksum(on_disk)
-        elif is_of_set_up and not self._shelf.has(IMPORTED, name):
-            return True
         else:
             is_again = (module, path) in self._loads or _is_reloading(module)
             has_changed = is_again and on_disk != self.loaded.get(path, kept)
-        if has_changed and not is_of_set_up:
+        if has_changed:
             self._say_once(
                 f"{name} has changed, and is read from disk because the script seems to write or "
                 "to reload it. The ranks may run different versions of this file"
@@ -287,22 +291,33 @@ class ProcessCode:
         if wanted := self._checksum_of(name):
             if wanted != checksum(on_disk):
                 self._say_once(f"this node runs another {name} than the job, which cannot send it")
+            else:
+                self._add(self.digest, name, on_disk)
         elif _times_ns(path)[0] < self._version.taken_ns:
             self._add(self.digest, name, on_disk)
-        elif os.path.dirname(self._folders.path_of(name)) in self._kept_folders:
-            self._say_once(f"{name} is newer than the job's code, and is read from disk", "new")
+        else:
+            self._say_new(name)
         return on_disk
+
+    def _say_new(self, name: str) -> None:
+        """Name a file that is not kept, unless it seems to lie in the cache of a library."""
+        folder = os.path.dirname(self._folders.path_of(name))
+        is_below = not name.startswith((os.sep, "."))
+        if folder in self._kept_folders or (is_below and os.path.exists(f"{folder}/__init__.py")):
+            self._say_once(
+                f"{name} is newer than the job, and is read from disk, so the ranks may run "
+                f"different versions of it. {_ADVICE}",
+                re.sub(r"\d+", "", name),  # a script may number its files by rank or by step
+            )
 
     def _checksum_of(self, name: str) -> str:
         """Return the checksum that a file has in the version, or ""."""
         assert self._version is not None
         return self._version.files.get(name) or self._shelf.text(additions_to(self.digest), name)
 
-    def _is_of_set_up(self, path: str) -> bool:
-        """Return whether a file was written while this process was setting up."""
-        now = [] if self._set_up_ns is None else [(self._set_up_ns, time.time_ns() + _SKEW_NS)]
-        changed_ns = _times_ns(path)[1]
-        return any(start <= changed_ns <= end for start, end in (*self._set_ups, *now))
+    def _is_new(self, path: str) -> bool:
+        """Return whether a file was written since this process has begun."""
+        return self._has_begun and self._begun_ns <= _times_ns(path)[1] <= time.time_ns() + _SKEW_NS
 
     def _say_once(self, line: str, topic: str = "") -> None:
         """Print a line, unless a process of this node has printed one on the same topic."""
@@ -407,7 +422,6 @@ class _ChildStart:
 
 def _begin_in_child(*arguments: Any) -> None:
     CODE.begin(*arguments)
-    CODE.end_set_up()
 
 
 def _spec_of(module: str, file: str, entries: list[str]) -> ModuleSpec | None:

@@ -15,14 +15,25 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 # The tables. A file has the name that `Folders.name_of` gives it.
-SOURCES = "sources"  # the content of a file, by its checksum
+SOURCES = "sources"  # the content of a file, by its `source_key`
 VERSIONS = "versions"  # a `CodeVersion`, by its digest
 REFUSALS = "refusals"  # why this node cannot get a version, by its digest
 LOST = "lost"  # the digests of versions that no node has any more
 IMPORTED = "imported"  # the files and the main libraries that a process of the job has imported
-GENERATED = "generated"  # the first checksum of each file that the script writes or reloads
+GENERATED = "generated"  # the first checksum of each file that is marked or was reloaded
 CLAIMS = "claims"  # the process that does something for the whole node
 FIRST = "first"  # under the key "", the digest of this node's files at the start of the job
+
+
+def source_key(name: str, checksum: str) -> str:
+    """Return the key of a content. Without the name, a false version could run any kept file in
+    the place of another one."""
+    return f"{checksum} {name}"
+
+
+def loads_of(name: str) -> str:
+    """Return the table with the checksums with which this node has loaded a generated file."""
+    return f"loads of {name}"
 
 
 def additions_to(digest: str) -> str:

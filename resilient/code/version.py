@@ -7,22 +7,24 @@ lie among millions of files. A file that the search misses is kept from its firs
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import importlib.metadata
 import itertools
 import json
 import os
+import re
 import stat
 import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 
 import msgspec
 
-from resilient.code.shelf import GENERATED, SOURCES, VERSIONS, Shelf, additions_to
+from resilient.code.shelf import GENERATED, SOURCES, VERSIONS, Shelf, additions_to, source_key
 from resilient.imports import is_library
 
 MAIN_LIBRARIES = (
@@ -40,6 +42,10 @@ MAX_FOLDERS, MAX_ENTRIES, MAX_BYTES, MAX_FILE_BYTES = 2000, 2000, 32 << 20, 1 <<
 MAX_BARE_LEVELS = 2  # the search goes through so many levels of folders without a source file
 SEARCH_S = 20.0
 _CONFIGURATION = (".yaml", ".yml", ".toml", ".gin")
+# Scripts also write their results as JSON. So such a file needs a word for it, and none against it.
+_FOR_JSON = re.compile(r"(?<![a-z])(conf|config|configuration|cfg|deepspeed)s?(?![a-z])")
+_AGAINST_JSON = re.compile(r"(?<![a-z])(out|save|dump|write|log|result|metric|resolved)")
+_NO_FILE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 
 
 class CodeVersion(msgspec.Struct, frozen=True):
@@ -47,10 +53,11 @@ class CodeVersion(msgspec.Struct, frozen=True):
 
     Attributes:
         files: the checksum of each source file.
-        configuration: the same for files that look like configuration. They only cause a line.
+        configuration: the same for files that look like configuration. Their content is not kept.
         releases: those of Python and of the installed main libraries.
         roots: the folders in which the search has begun.
         taken_ns: the time of day at which it has begun.
+        gap: how the storage has kept the search from finding all files, or "".
     """
 
     files: dict[str, str]
@@ -58,6 +65,7 @@ class CodeVersion(msgspec.Struct, frozen=True):
     releases: dict[str, str]
     roots: list[str]
     taken_ns: int
+    gap: str = ""
 
     @property
     def digest(self) -> str:
@@ -88,11 +96,28 @@ def checksum(source: bytes) -> str:
 def read_file(path: str, max_bytes: int = sys.maxsize) -> bytes | None:
     """Return the content of a regular file, or None if it is too large or cannot be read."""
     with suppress(OSError, ValueError):
+        return read_if_present(path, max_bytes)
+    return None
+
+
+def read_if_present(path: str, max_bytes: int = sys.maxsize) -> bytes | None:
+    """Do the same as `read_file`, but raise OSError if there may be a file that cannot be read."""
+    try:
         status = os.stat(path)
         if stat.S_ISREG(status.st_mode) and status.st_size <= max_bytes:
             with open(path, "rb") as file:
                 return file.read()
+    except OSError as error:
+        if error.errno not in _NO_FILE:
+            raise OSError(error.errno, error.strerror, path) from None
     return None
+
+
+def keep(shelf: Shelf, sources: Mapping[str, bytes]) -> dict[str, str]:
+    """Put the contents of files on the shelf, and return their checksums. The keys are names."""
+    files = {name: checksum(source) for name, source in sources.items()}
+    shelf.put(SOURCES, {source_key(name, files[name]): sources[name] for name in files})
+    return files
 
 
 def installed_releases(path: list[str]) -> dict[str, str]:
@@ -148,6 +173,7 @@ def take(
     known: Mapping[str, bytes],
     arguments: Sequence[str],
     releases: dict[str, str],
+    without: Iterable[str] = (),
 ) -> CodeVersion:
     """Search for the source files, put their contents on the shelf, and return the version.
 
@@ -155,6 +181,7 @@ def take(
         roots: the names of the folders to search.
         known: files that belong to the version with this content, whatever the search finds.
         arguments: those of the script, which may name configuration files.
+        without: files that do not belong to the version.
     """
     taken_ns, roots = time.time_ns(), list(dict.fromkeys(roots))
     search = _SourceSearch(folders)
@@ -162,11 +189,11 @@ def take(
     thread = threading.Thread(target=search.run, args=(roots, arguments), daemon=True)
     thread.start()
     thread.join(SEARCH_S)
+    gap = f"it has taken more than {SEARCH_S:g} s" if thread.is_alive() else search.error
     search.is_over = True
-    sources, generated = {**search.sources, **known}, shelf.keys(GENERATED)
-    files = {name: checksum(sources[name]) for name in sources if name not in generated}
-    shelf.put(SOURCES, {files[name]: sources[name] for name in files})
-    return CodeVersion(files, dict(search.configuration), releases, roots, taken_ns)
+    sources, left_out = {**search.sources, **known}, shelf.keys(GENERATED).union(without)
+    files = keep(shelf, {name: sources[name] for name in sources if name not in left_out})
+    return CodeVersion(files, dict(search.configuration), releases, roots, taken_ns, gap)
 
 
 class _SourceSearch:
@@ -176,12 +203,17 @@ class _SourceSearch:
         self.sources: dict[str, bytes] = {}
         self.configuration: dict[str, str] = {}
         self.is_over = False
+        self.error = ""
         self._folders, self._num_bytes = folders, 0
 
     def run(self, roots: Collection[str], arguments: Sequence[str]) -> None:
-        for argument in arguments:
-            if argument.endswith(_CONFIGURATION):
-                self._add(argument.rpartition("=")[2])
+        for before, argument in itertools.pairwise(["", *arguments]):
+            option, _, path = argument.rpartition("=")
+            option = option or (before if before.startswith("-") else "")
+            is_only = [path] == [*arguments]  # the usual way to configure a script with Trainer
+            context = "conf" if is_only else " ".join([option, *path.split(os.sep)[-2:]])
+            if path.endswith(_CONFIGURATION) or _is_json_input(os.path.basename(path), context):
+                self._add(path)
         first = deque((self._folders.path_of(root), 0) for root in roots)
         later, seen = deque[tuple[str, int]](), set[str]()
         while (first or later) and len(seen) < MAX_FOLDERS and not self.is_over:
@@ -189,12 +221,21 @@ class _SourceSearch:
             if (folder := self._folders.real(folder)) in seen:
                 continue
             seen.add(folder)
-            with suppress(OSError):
+            with self._noting_errors():
                 modules, inner = self._visit(folder)
                 num_bare = 0 if modules else num_bare + 1
                 if num_bare <= MAX_BARE_LEVELS:
                     queue = first if "__init__.py" in modules else later
                     queue.extend((path, num_bare) for path in inner)
+
+    @contextmanager
+    def _noting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            # The script cannot import what is missing or forbidden either.
+            if error.errno not in _NO_FILE and not isinstance(error, PermissionError):
+                self.error = str(error)
 
     def _visit(self, folder: str) -> tuple[list[str], list[str]]:
         """Add the files of a folder. Return its modules, and the folders that may have more."""
@@ -206,12 +247,16 @@ class _SourceSearch:
         has_options = parts == ["."] or any(part.startswith(("conf", "cfg")) for part in parts)
         modules = [entry.name for entry in entries if entry.name.endswith(".py")]
         for entry in entries:
-            if entry.name.endswith((".py", *_CONFIGURATION) if has_options else ".py"):
+            is_json = has_options and _is_json_input(entry.name, " ".join(parts))
+            if is_json or entry.name.endswith((".py", *_CONFIGURATION) if has_options else ".py"):
                 self._add(entry.path)
         return modules, [entry.path for entry in entries if _may_be_package(entry, folder)]
 
     def _add(self, path: str) -> None:
-        if self.is_over or (content := read_file(path, MAX_FILE_BYTES)) is None:
+        content = None
+        with self._noting_errors():
+            content = None if self.is_over else read_if_present(path, MAX_FILE_BYTES)
+        if content is None:
             return
         if path.endswith(".py"):
             self.sources[self._folders.name_of(path)] = content
@@ -219,6 +264,13 @@ class _SourceSearch:
             self.configuration[self._folders.name_of(path)] = checksum(content)
         self._num_bytes += len(content)
         self.is_over |= self._num_bytes > MAX_BYTES
+
+
+def _is_json_input(name: str, context: str) -> bool:
+    """Guess whether a file is configuration in JSON. context: its folders, or its argument."""
+    if not name.endswith(".json") or _AGAINST_JSON.search(f"{context} {name}".lower()):
+        return False
+    return bool(_FOR_JSON.search(context.lower()))
 
 
 def _may_be_package(entry: os.DirEntry[str], parent: str) -> bool:

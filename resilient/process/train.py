@@ -603,7 +603,6 @@ class _Worker:
         self,
     ) -> tuple[wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript, Page | None]:
         """Carry out the orders that need nothing of the script, and return the next other one."""
-        CODE.end_set_up()
         while True:
             order, predecessor = self._client.next_order()
             if isinstance(order, wire.Donate):

@@ -36,6 +36,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
             options.run_id,
             spec=options.spec,
             ttl_s=options.ttl_s,
+            secret=options.secret,
             prefix=options.etcd.prefix,
             remember_s=options.etcd.remember_s,
         )

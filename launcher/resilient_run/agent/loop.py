@@ -105,7 +105,7 @@ class Agent:
             lambda: self.meeting.addresses if self.meeting is not None else (),
             self._ask_for_code,
             self._key,
-            options.rendezvous.keeps_strangers_out,
+            bool(options.rendezvous.secret),
         )
         code = code_versions.CodeVersions(
             options.launch, options.node, others, self.console.say, self._give_up

@@ -80,7 +80,7 @@ class UpdateRequests:
     async def _take_code(self, command: UpdateCommand, respond: Respond) -> str:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
         old = self._check_job()
-        if (new := await self._pool.code.take(old)) == old:
+        if (new := await self._pool.code.take(old, command.ignored)) == old:
             return new
         names = self._pool.code.changed(old, new)
         more = f" and {len(names) - MAX_NAMED_FILES} more" * (len(names) > MAX_NAMED_FILES)

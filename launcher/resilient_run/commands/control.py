@@ -73,6 +73,13 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "copy of the state, and the probation. The last two also get ten times the usual time of "
         "the probation's steps (default: %(default)s)",
     )
+    update.add_argument(
+        "--ignore",
+        action="append",
+        default=[],
+        metavar="PATTERN",
+        help="accept changed configuration files with such names: the old code does not read them",
+    )
     update.set_defaults(command=_update)
     for parser in drain, update:
         parser.add_argument(
@@ -95,7 +102,8 @@ def _update(arguments: argparse.Namespace) -> int:
         raise ConfigError(f"--probation and --timeout must be between 1 and {MAX_NUMBER}")
     lost = ControlReply(f"{_HAS_ENDED} the result: run resilient status on another node", UNKNOWN)
     try:
-        return _send(UpdateCommand(arguments.at_next_fault, *numbers), arguments.logdir, lost)
+        command = UpdateCommand(arguments.at_next_fault, *numbers, tuple(arguments.ignore))
+        return _send(command, arguments.logdir, lost)
     except KeyboardInterrupt:
         say("an update that has passed its spare goes on: resilient status shows it")
         raise

@@ -1,8 +1,8 @@
 """The code versions of one node, and how the node gets those that another node has taken.
 
 A node asks other agents for the checksums of a version, and takes each file from its own disk if it
-has this checksum. Only the remaining files travel, and only if strangers cannot join the job. A
-file or a library that differs counts only if the job has imported it.
+has this checksum. Only the remaining files travel, and only if the user has given the job a secret.
+A file or a library that differs counts only if the job has imported it.
 
 A worker waits by itself until its version is on the shelf (resilient/code/loading.py). All files
 are read in threads, so a slow file system never blocks the event loop.
@@ -18,13 +18,14 @@ import random
 import sys
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
+from fnmatch import fnmatch
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from resilient.code import shelf as tables
 from resilient.code import version as versions
-from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf
+from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
 from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
 from resilient.protocol.model import Plan
@@ -36,6 +37,10 @@ TIMEOUT_S, RETRY_S, NUM_ATTEMPTS = 10.0, 0.5, 3
 MAX_ANSWER_BYTES = 8 * versions.MAX_BYTES
 STANDBY_S = 30.0
 """The longest time after which a node without ranks asks again what the job has imported."""
+MAX_ASKED = 8
+"""An attempt asks only so many nodes if one of them does not answer."""
+MAX_PREFIXES, PREFIX_LENGTH = 400, 6
+"""A question has room for the beginnings of so many checksums. Beyond this, it asks for all."""
 _NO_ANSWER, _NOWHERE = "no node that has this code answers", "no node has this code"
 _SIGNATURE_BYTES = 32
 
@@ -49,7 +54,8 @@ class OtherAgents(NamedTuple):
         nodes: returns the registered nodes, including this one.
         ask: takes a node and a topic, and returns the result of its `answer`, or None.
         key: returns the key of the job.
-        are_trusted: only who has a secret can join the job.
+        are_trusted: this key depends on a secret of the user. The secret that a job keeps in etcd
+            does not count, because a client cannot know who else may read it.
     """
 
     nodes: Callable[[], Collection[str]]
@@ -90,7 +96,7 @@ class CodeVersions:
         self._tasks: dict[str, asyncio.Task[Any]] = {}
         self._said: set[str] = set()
         self._refused: set[str] = set()
-        self._packed = "", b""  # the newest answer with sources, after the checksum of its content
+        self._packed = "", b""  # the newest answer with sources, after what it contains
 
     def follow(self, plan: Plan) -> None:
         """Get the version of a published plan. Leave the job if this is impossible."""
@@ -107,16 +113,20 @@ class CodeVersions:
         if digest:
             self._once(self._prepare, digest)
 
-    async def take(self, like: str) -> str:
+    async def take(self, like: str, ignored: Collection[str] = ()) -> str:
         """Take a version from the folders of another one, and return its digest.
 
+        Args:
+            ignored: patterns for the names of files that the other version does not read.
+
         Raises:
-            ConfigError: this node lacks the other version, or cannot keep the new one.
+            ConfigError: this node lacks the other version, cannot read or keep the new one, or
+                could not return from it.
         """
         try:
-            return await _call(self._take, like)
+            return await _call(self._take, like, ignored)
         except OSError as error:
-            raise ConfigError(f"the code cannot be kept: {error}") from None
+            raise ConfigError(f"the new code cannot be taken: {error}") from None
 
     async def obtain(self, digest: str, holder: str = "") -> str:
         """Put a version on the shelf, and return "" or why not. holder: a node that has it."""
@@ -136,8 +146,8 @@ class CodeVersions:
         return sorted(names - self.shelf.keys(GENERATED))
 
     async def answer(self, topic: str = "") -> bytes:
-        """Answer "listing DIGEST" or "sources DIGEST". Nothing follows the signature if this node
-        lacks the version."""
+        """Answer "listing DIGEST" or "sources DIGEST PREFIX,...", with prefixes of checksums.
+        Nothing follows the signature if this node lacks the version."""
         return await _call(self._answer, topic)
 
     def _once(
@@ -206,11 +216,13 @@ class CodeVersions:
         nodes = set(self._others.nodes())
         why = _NOWHERE if self._node in nodes else _NO_ANSWER
         ranked = list(self._plan.nodes) if self._plan is not None else []
-        order = random.sample(ranked, len(ranked))
-        order.insert(2, holder or "".join(ranked[:1]))  # not first, or it would serve all nodes
-        for node in dict.fromkeys([*order, *nodes]):
-            if node == self._node or node not in nodes:
-                continue
+        order = random.sample(ranked, min(2, len(ranked)))
+        order.append(holder or "".join(ranked[:1]))  # not first, or it would serve all nodes
+        order += random.sample(sorted(nodes), len(nodes))
+        others = (node for node in dict.fromkeys(order) if node != self._node and node in nodes)
+        for num_asked, node in enumerate(others):
+            if why == _NO_ANSWER and num_asked >= MAX_ASKED:
+                break
             try:
                 if data := await self._ask(node, f"listing {digest}"):
                     listing = msgspec.convert(json.loads(data), _CodeListing)
@@ -226,11 +238,16 @@ class CodeVersions:
             return why
         missing = await _call(self._read_own_files, listing)
         if missing and self._others.are_trusted:
-            await _call(self._unpack, await self._ask(node, f"sources {digest}"))
+            wanted = {name: listing.version.files[name] for name in missing}
+            prefixes = sorted({value[:PREFIX_LENGTH] for value in wanted.values()})
+            prefixes = prefixes if len(prefixes) <= MAX_PREFIXES else []
+            topic = f"sources {digest} {','.join(prefixes)}"
+            await _call(self._unpack, wanted, await self._ask(node, topic))
         elif needed := missing & listing.imported:
             return (
                 f"it lacks the job's version of {_some(needed)}, and a job without a secret sends "
-                "no code. Give this node the same files"
+                "no code. Give this node the same files, or start all nodes with "
+                "RESILIENT_RDZV_SECRET"
             )
         await _call(self._put, digest, listing)
         return ""
@@ -250,22 +267,29 @@ class CodeVersions:
         return hmac.digest(self._others.key(), f"\0{topic}\0".encode() + data, "sha256")
 
     def _answer(self, topic: str) -> bytes:
-        (kind, _, digest), shelf, data = topic.partition(" "), self.shelf, b""
+        (kind, _, rest), shelf, data = topic.partition(" "), self.shelf, b""
+        digest, _, prefixes = rest.partition(" ")
         version = version_on(shelf, digest)
         if version is not None and kind == "listing":
             listing = _CodeListing(version, shelf.keys(IMPORTED), shelf.texts(GENERATED))
             data = versions.as_json(listing)
         elif version is not None and self._others.are_trusted:
             content, data = self._packed
-            if content != version.digest:
-                sources = [shelf.get(SOURCES, value) or b"" for value in version.files.values()]
+            if content != version.digest + prefixes:
+                keys = (source_key(*file) for file in version.files.items())
+                wanted = tuple(prefixes.split(","))
+                sources = [shelf.get(SOURCES, key) or b"" for key in keys if key.startswith(wanted)]
                 data = msgspec.msgpack.encode(sources)
-                self._packed = version.digest, data
+                self._packed = version.digest + prefixes, data
         return self._sign(topic, data) + data
 
-    def _unpack(self, data: bytes) -> None:
-        sources = msgspec.msgpack.decode(data, type=list[bytes])
-        self.shelf.put(SOURCES, {checksum(source): source for source in sources})
+    def _unpack(self, wanted: dict[str, str], data: bytes) -> None:
+        sent = {
+            checksum(source): source for source in msgspec.msgpack.decode(data, type=list[bytes])
+        }
+        if not sent.keys() >= set(wanted.values()):
+            raise ValueError("the answer lacks a file")
+        versions.keep(self.shelf, {name: sent[value] for name, value in wanted.items()})
 
     def _put(self, digest: str, listing: _CodeListing) -> None:
         shelf, files = self.shelf, listing.version.files
@@ -292,16 +316,24 @@ class CodeVersions:
         folders, known = Folders(first_path(self._launch)), self.shelf.keys(SOURCES)
         found, missing = {}, set()
         for name, wanted in listing.version.files.items():
-            if wanted in known or name in listing.generated:
+            if source_key(name, wanted) in known or name in listing.generated:
                 continue
+            if not self._may_read(name, folders):
+                continue  # the process that loads this file checks and keeps it
             source = read_file(folders.path_of(name), versions.MAX_BYTES)
             is_elsewhere = source is None and name.startswith((os.sep, os.pardir))
             if source is not None and checksum(source) == wanted:
-                found[wanted] = source
+                found[name] = source
             elif self._others.are_trusted or not is_elsewhere:  # PYTHONPATH may differ
                 missing.add(name)
-        self.shelf.put(SOURCES, found)
+        versions.keep(self.shelf, found)
         return missing
+
+    def _may_read(self, name: str, folders: Folders) -> bool:
+        """Return whether another node may name this file. A stranger could otherwise try out the
+        content of any file."""
+        is_code = name.endswith(".py") or name == folders.name_of(self._launch.target)
+        return is_code or self._others.are_trusted
 
     def _changed_configuration(self, digest: str) -> list[str]:
         names = []
@@ -312,15 +344,41 @@ class CodeVersions:
                 names += [name] if content is not None and checksum(content) != wanted else []
         return names
 
-    def _take(self, like: str) -> str:
+    def _take(self, like: str, ignored: Collection[str]) -> str:
         if (old := version_on(self.shelf, like)) is None:
             raise ConfigError("this node does not have the code of the job yet")
         folders, arguments = Folders(first_path(self._launch)), self._launch.arguments
-        read = {name: read_file(folders.path_of(name)) for name in old.files}
+        read = {
+            name: versions.read_if_present(folders.path_of(name))
+            for name, value in old.files.items()
+            if self._may_read(name, folders) or self.shelf.has(SOURCES, source_key(name, value))
+        }
         known = {name: source for name, source in read.items() if source is not None}
         new = versions.take(self.shelf, folders, old.roots, known, arguments, old.releases)
+        if new.gap not in ("", old.gap):  # a mount that has always failed has no code of the job
+            raise ConfigError(f"the search for the new modules is incomplete: {new.gap}")
+        names = self._changed_for_good(old, new, folders)
+        if names := {name for name in names if not any(fnmatch(name, one) for one in ignored)}:
+            raise ConfigError(
+                f"{_some(names)} has changed, and a return to the old code could not undo this. "
+                f"Undo the change, or add `--ignore {min(names)}` if the old code does not read it"
+            )
         new.put_on(self.shelf, new.digest)
         return new.digest if self.changed(like, new.digest) else like
+
+    def _changed_for_good(self, old: CodeVersion, new: CodeVersion, folders: Folders) -> set[str]:
+        """Return the changed files that the old code would read from disk, too."""
+        used = {name: self.shelf.keys(tables.loads_of(name)) for name in self.shelf.keys(GENERATED)}
+        names = new.configuration.keys() - old.configuration.keys()
+        for name, value in old.configuration.items():
+            content = versions.read_if_present(folders.path_of(name), versions.MAX_BYTES)
+            if content is None or checksum(content) != value:
+                names.add(name)
+        for name in filter(used.get, used):
+            content = versions.read_if_present(folders.path_of(name))
+            if content is not None and checksum(content) not in used[name]:
+                names.add(name)
+        return names
 
 
 async def _call(function: Callable[..., _T], *arguments: object) -> _T:

@@ -38,6 +38,38 @@ print(late.__file__)"""
     assert "early.py is different on disk" in node.lines
 
 
+def test_an_edit_during_a_set_up_reaches_no_process(tmp_path):
+    node = Node(tmp_path)
+    node.write({"lazy.py": OLD})
+    edit = f"Path('lazy.py').write_text({NEW!r}); import lazy; print(lazy.f())"
+    assert node.run("", f"CODE.enter(CODE.digest); {edit}") == "old"
+    assert "lazy.py is different on disk" in node.lines
+    assert node.run(edit) == "old"
+
+
+def test_a_process_outwaits_the_search_of_another_and_names_a_cut_one(tmp_path):
+    node = Node(tmp_path)
+    node.shelf.claim("search ")
+    preamble = """
+import threading, types
+from resilient.code import loading, version
+version.SEARCH_S, polls = 0.01, []
+loading.time = types.SimpleNamespace(monotonic=lambda: len(polls) / 1000, sleep=polls.append)
+os.scandir = lambda folder: threading.Event().wait()"""
+    assert int(node.run(preamble, "print(len(polls))")) >= 20
+    assert "modules is incomplete: it has taken more than 0.01 s" in node.lines
+
+
+def test_json_is_configuration_only_where_scripts_do_not_write_it(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    node, read = Node(tmp_path), {"configs/a.json", "b.json", "c.json"}
+    written = "config.json", "d.json", "e.json", "confusion/f.json", "configs/resolved.json"
+    node.write(dict.fromkeys([*read, *written], "{}"))
+    arguments = "--deepspeed", "b.json", "--config=c.json", "-o", "d.json", "--save-config=e.json"
+    found = version.take(node.shelf, version.Folders(str(tmp_path)), ["."], {}, arguments, {})
+    assert found.configuration.keys() == read
+
+
 def test_a_stale_compiled_file_is_not_used(tmp_path):
     node, path = Node(tmp_path), tmp_path / "recipe.py"
     path.write_text(OLD)
@@ -61,7 +93,7 @@ multiprocessing.get_context('spawn').Process(target=int).start()"""
 
 def test_generated_files_come_from_disk_and_are_not_compared(tmp_path):
     node = Node(tmp_path)
-    node.write({"early.py": "", "inside.py": "", "again.py": "", "marked.py": NOT_KEPT})
+    node.write({"early.py": "", "again.py": "", "marked.py": NOT_KEPT})
     preamble = """
 def make(name, load=importlib.import_module):
     Path(f'{name}.py').write_text(f'pid = {os.getpid()}')
@@ -69,12 +101,11 @@ def make(name, load=importlib.import_module):
 make('early')
 import again"""
     training = """
-CODE.enter(CODE.digest); make('inside'); CODE.end_set_up()
 import time; time.sleep(0.02)  # the clock of files is coarse
 make('marked'); make('fresh'); make('again', lambda name: importlib.reload(again))
 print(comparison.own_description().decode())"""
     first = node.run(preamble, training)
-    assert re.findall(r"resilient: (\S+)", node.lines) == ["fresh.py", "again.py"]
+    assert re.findall(r"resilient: (\S+py)", node.lines) == ["early.py", "fresh.py", "again.py"]
     compare([first.encode(), node.run(preamble, training).encode()])
 
 

@@ -1,11 +1,15 @@
 """A later node gets the code of the job, or leaves with one line."""
 
 import asyncio
+import errno
+import os
 
 import pytest
 
 from resilient.code import version
+from resilient.code.loading import NOT_KEPT
 from resilient.code.shelf import LOST, SOURCES, VERSIONS
+from resilient.errors import ConfigError
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.workers import code_versions
 from resilient_run.workers.code_versions import CodeVersions, OtherAgents
@@ -13,7 +17,7 @@ from resilient_run.zygote.zygote import Launch
 from tests.components.code.processes import Node
 from tests.support.waiting import wait_until_async
 
-FILES = {"recipe.py": "print('old')", "unused.py": "old", "conf/run.yaml": "rate: 1"}
+FILES = {"recipe.py": "print('old')", "unused.py": "idle", "conf/run.yaml": "rate: 1"}
 
 
 class Job:
@@ -21,13 +25,15 @@ class Job:
 
     def __init__(self, folder, *, has_secret):
         self.folder, self.has_secret, self.agents, self.lines = folder, has_secret, {}, []
+        self.answers = []
         self.first = self.add("first", {})
         self.first.run("import recipe")
         self.digest = self.first.digest
 
     def add(self, name, edits, key=b"key"):
-        def ask(node, topic):
-            return self.agents[node].answer(topic)
+        async def ask(node, topic):
+            self.answers.append(self.agents[node] and await self.agents[node].answer(topic))
+            return self.answers[-1]
 
         others = OtherAgents(self.agents.keys, ask, lambda: key, self.has_secret)
         launch = Launch("script", str(self.folder / name / "train.py"))
@@ -55,6 +61,7 @@ def test_code_travels_only_with_the_right_signature(tmp_path, monkeypatch):
     job = Job(tmp_path, has_secret=True)
     late = job.add("late", {"recipe.py": "print('new')"})
     assert job.join("late") == "" and late.run("import recipe", digest=job.digest) == "old"
+    assert b"'old'" in job.answers[-1] and b"idle" not in job.answers[-1]
     deceived = job.add("deceived", {}, key=b"another")
     assert "no node answers" in job.join("deceived") and not deceived.shelf.keys(SOURCES)
 
@@ -88,7 +95,50 @@ def test_a_node_holds_several_versions(tmp_path):
     agent, old = job.agents["first"], job.digest
     assert asyncio.run(agent.take(old)) == old
     job.first.write({"recipe.py": "print('new')", "conf/run.yaml": "rate: 2"})
-    new = asyncio.run(agent.take(old))
+    with pytest.raises(ConfigError, match=r"conf/run.yaml has changed, and a return"):
+        asyncio.run(agent.take(old, ["other.yaml"]))
+    new = asyncio.run(agent.take(old, ["conf/*"]))
     assert agent.changed(old, new) == ["conf/run.yaml", "recipe.py"]
     assert job.first.run("import recipe", f"print(CODE.enter({old!r}))", new) == "new\nFalse"
     assert job.first.run("import recipe", digest=old) == "old"
+
+
+@pytest.mark.security
+def test_a_stranger_cannot_run_one_file_in_the_place_of_another(tmp_path):
+    job, foreign = Job(tmp_path, has_secret=False), "print('foreign')"
+    job.first.write({"other.py": foreign, "private.txt": foreign})
+    names = "recipe.py", "other.py", "private.txt"
+    files = dict.fromkeys(names, version.checksum(foreign.encode()))
+    version.CodeVersion(files, {}, {}, [], 0).put_on(job.add("stranger", {}).shelf, "false")
+    assert asyncio.run(job.agents["first"].obtain("false")) == ""
+    assert job.first.run("import recipe", digest="false") == "old"
+    assert "private.txt" not in str(job.first.shelf.keys(SOURCES))
+
+
+def test_a_node_does_not_ask_a_thousand_silent_ones(tmp_path, monkeypatch):
+    monkeypatch.setattr(code_versions, "RETRY_S", 0)
+    job = Job(tmp_path, has_secret=True)
+    job.agents.update(dict.fromkeys(map(str, range(1000))))
+    assert "answers" in asyncio.run(job.agents["first"].obtain("another"))
+    assert len(job.answers) == code_versions.NUM_ATTEMPTS * code_versions.MAX_ASKED
+
+
+def test_an_update_overlooks_no_file(tmp_path, monkeypatch):
+    job, stat = Job(tmp_path, has_secret=False), os.stat
+    agent = job.agents["first"]
+    job.first.write({"marked.py": NOT_KEPT})
+    job.first.run("import marked")
+    assert asyncio.run(agent.take(job.digest)) == job.digest
+    job.first.write({"marked.py": f"{NOT_KEPT}\nrate = 2", "added.py": ""})
+    with pytest.raises(ConfigError, match=r"marked.py has changed"):
+        asyncio.run(agent.take(job.digest))
+
+    def failing_stat(path, **options):
+        if str(path).endswith(broken):
+            raise OSError(errno.EIO, "no storage")
+        return stat(path, **options)
+
+    monkeypatch.setattr(os, "stat", failing_stat)
+    for broken in "unused.py", "added.py":
+        with pytest.raises(ConfigError, match=f"no storage: .*{broken}"):
+            asyncio.run(agent.take(job.digest))

@@ -40,6 +40,7 @@ from resilient_run.rendezvous.etcd.job import EtcdJob, JobWatch, deadline, left_
 from resilient_run.rendezvous.etcd.keys import Keys, NodeValue, check_name
 from resilient_run.rendezvous.etcd.stream import CLOSED, ChangeStream, events_in_bulk, events_of
 from resilient_run.rendezvous.etcd.transactions import RETRY_S, Transactions, lost
+from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.rendezvous.tcp.protocol import within
 
 T = TypeVar("T")
@@ -70,6 +71,7 @@ class EtcdRendezvous:
         run_id: the id of the job: printable text without a slash.
         spec: see JobSpec. None: the options of the other nodes are accepted.
         ttl_s: the time that a lease of this node lasts without a renewal.
+        secret: that of the user, or b"". It is added to the secret in etcd, and is never stored.
         prefix: the beginning of all keys of all jobs.
         remember_s: how long etcd remembers that the job has succeeded. With 0, the id is free
             as soon as the job has ended.
@@ -85,6 +87,7 @@ class EtcdRendezvous:
         *,
         spec: JobSpec | None = None,
         ttl_s: int = 10,
+        secret: bytes = b"",
         prefix: str = "/resilient",
         remember_s: int = 0,
     ) -> None:
@@ -93,6 +96,9 @@ class EtcdRendezvous:
         self.run_id = run_id
         self._client = client
         self._keys = Keys(prefix, run_id)
+        self._secret = secret
+        if secret and spec is not None:  # a node with another secret could reach no other node
+            spec = {**spec, "the checksum of the secret": job_key(secret, run_id, "spec").hex()[:6]}
         self._job = EtcdJob(client, self._keys, run_id, spec)
         self._transactions = Transactions(client, self._keys, self._job, remember_s)
         self._presences: dict[int, _Presence] = {}
@@ -106,7 +112,7 @@ class EtcdRendezvous:
 
     @property
     def secret(self) -> bytes:
-        return self._job.secret
+        return self._job.secret + self._secret
 
     async def close(self) -> None:
         if not self._is_over:

@@ -147,6 +147,27 @@ def test_ids_and_names_may_have_any_other_text(server: etcd_server.EtcdCluster) 
     in_arena(server, test, run_id=f"größer als 1: {secrets.token_hex(4)} %{{}}*")
 
 
+@pytest.mark.security
+def test_etcd_does_not_reveal_the_secret_of_the_user(server: etcd_server.EtcdCluster) -> None:
+    async def test(arena: EtcdArena) -> None:
+        first, second, odd = agents = [
+            EtcdRendezvous(server.client(), arena.run_id, spec={}, secret=secret)
+            for secret in (b"right", b"right", b"wrong")
+        ]
+        stranger = arena.new(spec=None)
+        try:
+            for number, agent in enumerate([first, second, stranger]):
+                await agent.register(f"n{number}", 1)
+            assert first.secret == second.secret != stranger.secret
+            with pytest.raises(ConfigError, match="the checksum of the secret"):
+                await odd.register("odd", 1)
+        finally:
+            for agent in agents:
+                await agent.close()
+
+    in_arena(server, test)
+
+
 def test_two_ids_never_meet(server: etcd_server.EtcdCluster) -> None:
     async def test() -> None:
         name = secrets.token_hex(4)

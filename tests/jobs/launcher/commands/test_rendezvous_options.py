@@ -65,7 +65,7 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
             f"{C10D} --rdzv-conf secret_file=train.py",
             "secret_file=train.py: its first line is empty",
         ),
-        (f"{ETCD} --rdzv-conf secret_file=train.py", "secret_file=… belongs to another"),
+        (f"{ETCD} --rdzv-conf is_host=yes", "is_host=… belongs to another"),
     ],
 )
 def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -> None:
@@ -135,6 +135,8 @@ def test_the_secret_comes_from_a_file_or_from_the_environment(
     options = parse(f"{C10D} --rdzv-conf secret_file=secret")
     assert options.rendezvous.secret == secret.encode()
     assert secret not in repr(options)
+    assert parse(f"{ETCD} --rdzv-conf secret_file=secret").rendezvous.secret == secret.encode()
+    assert parse(f"{ETCD} --rdzv-conf user=me,password=mine").rendezvous.secret == b""
     monkeypatch.setenv("RESILIENT_RDZV_SECRET", secret[::-1])
     assert parse(C10D).rendezvous.secret == secret[::-1].encode()
     assert "RESILIENT_RDZV_SECRET" not in os.environ  # workers do not inherit it

@@ -104,7 +104,10 @@ def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, 
     job = start(layout, "--spares=0", "--memory-checkpoint-every=1", *disk)
     job.expect(0, "no file has changed")
     job.edit(9, tail="def (")
-    job.expect(1, "before the train function, the new code raised SyntaxError")
+    (options := job.script.with_name("run.yaml")).touch()
+    job.expect(1, "run.yaml has changed")
+    job.expect(1, "before the train function, the new code raised SyntaxError", "--ignore=*.yaml")
+    options.unlink()
     assert job.agents[0].ask_status()["generation"] == 0
     job.edit(9, "nan")
     job.expect(1, r"returns to step \d+ with its old code.* is not finite")
