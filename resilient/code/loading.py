@@ -12,10 +12,6 @@ the script can make an exception. Such a *generated* file is read from disk, and
 * a file that has the line `NOT_KEPT`;
 * a file that has changed when a process loads it a second time, as with `importlib.reload`. A line
   names this file.
-
-A file that is newer than the job does not get into the first version, because the script may write
-another one in each process. Only a time stamp says so. Therefore, a line names such a file if it
-lies among the modules of the script.
 """
 
 from __future__ import annotations
@@ -24,7 +20,6 @@ import importlib
 import io
 import linecache
 import os
-import re
 import runpy
 import sys
 import time
@@ -48,8 +43,6 @@ from resilient.stderr import say
 NOT_KEPT = "# resilient: read from disk"
 _ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"
 POLL_S = 0.005
-_CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE
-_SKEW_NS = 10**9  # the clock of a file server may be ahead by so much
 
 
 class ProcessCode:
@@ -70,12 +63,10 @@ class ProcessCode:
         self._is_of_job = False  # the leader has named `digest`
         self._package = ""  # that of `-m`, which belongs to the script even if it is installed
         self._first_path: list[str] = []
-        self._new: set[str] = set()  # the paths of new files that it has loaded without a version
         self._kept_folders: set[str] = set()
         self._loads: set[tuple[str, str]] = set()  # modules and paths, without those of older calls
         self._loads_of_preamble: set[tuple[str, str]] | None = None
         self._run: tuple[object, bytes | None] = None, None  # see `_open_code`
-        self._begun_ns = 0
 
     # ------------------------------------------------------------ the life of a process
 
@@ -105,7 +96,6 @@ class ProcessCode:
         self._first_path, self._is_of_job = sys.path[1:], bool(digest)
         self.digest = digest or self._shelf.text(tables.FIRST, "")
         version = self._wait_for(self.digest) if self.digest else None
-        self._begun_ns = time.clock_gettime_ns(_CLOCK_OF_FILES)
         return version is None or self._use(self.digest, version)
 
     def reach_train_function(self) -> None:
@@ -169,8 +159,8 @@ class ProcessCode:
                 continue
             roots = map(self._folders.name_of_folder, self._roots())
             releases = versions.installed_releases(self._first_path)
-            own, new = self._own_files(), map(self._folders.name_of, self._new)
-            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases, new)
+            own = self._own_files()
+            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
             if version.gap:
                 self._say_once(
                     f"the search for the script's modules is incomplete: {version.gap}. An edit "
@@ -196,8 +186,7 @@ class ProcessCode:
         if any(version.files.get(name, value) != value for name, value in checksums.items()):
             return False
         self._note_loaded()
-        unknown, new = own.keys() - version.files.keys(), set(map(self._folders.name_of, self._new))
-        for name in unknown - new:
+        for name in own.keys() - version.files.keys():
             self._add(digest, name, own[name])
         if self._version is None:
             if sys.excepthook is sys.__excepthook__:  # this one would show the lines on disk
@@ -209,8 +198,6 @@ class ProcessCode:
         self.digest, self._version = digest, version
         folders = {os.path.dirname(name) for name in version.files}
         self._kept_folders = set(map(self._folders.path_of, folders))
-        for name in sorted(unknown & new):
-            self._say_new(name)
         return True
 
     def _own_files(self) -> dict[str, bytes]:
@@ -246,8 +233,6 @@ class ProcessCode:
         if self._version is not None:
             with suppress(FileNotFoundError):  # a daemon of the script has outlived the agent
                 source = self._choose(module, path, source)
-        elif module != "__main__" and self._is_new(path):
-            self._new.add(path)
         if source is not None:
             self.loaded[path] = source
             self._loads.add((module, path))
@@ -266,7 +251,7 @@ class ProcessCode:
             return None if on_disk is None else self._take_unknown(name, path, on_disk)
         if kept != on_disk:
             text = f"{name} is different on disk, but the job keeps its own version of each module"
-            self._say_once(text + f". {_ADVICE}" * is_first, topic="" if is_first else "edits")
+            self._say_once(f"{text}. {_ADVICE}", topic="" if is_first else "edits")
         return kept
 
     def _is_generated(self, module: str, path: str, on_disk: bytes, kept: bytes | None) -> bool:
@@ -295,29 +280,17 @@ class ProcessCode:
                 self._add(self.digest, name, on_disk)
         elif _times_ns(path)[0] < self._version.taken_ns:
             self._add(self.digest, name, on_disk)
-        else:
-            self._say_new(name)
-        return on_disk
-
-    def _say_new(self, name: str) -> None:
-        """Name a file that is not kept, unless it seems to lie in the cache of a library."""
-        folder = os.path.dirname(self._folders.path_of(name))
-        is_below = not name.startswith((os.sep, "."))
-        if folder in self._kept_folders or (is_below and os.path.exists(f"{folder}/__init__.py")):
+        elif os.path.dirname(self._folders.path_of(name)) in self._kept_folders:
+            self._note(tables.loads_of(name), {checksum(on_disk): ""})
             self._say_once(
-                f"{name} is newer than the job, and is read from disk, so the ranks may run "
-                f"different versions of it. {_ADVICE}",
-                re.sub(r"\d+", "", name),  # a script may number its files by rank or by step
+                f"{name} is newer than the job's code, and is read from disk. {_ADVICE}", "new"
             )
+        return on_disk
 
     def _checksum_of(self, name: str) -> str:
         """Return the checksum that a file has in the version, or ""."""
         assert self._version is not None
         return self._version.files.get(name) or self._shelf.text(additions_to(self.digest), name)
-
-    def _is_new(self, path: str) -> bool:
-        """Return whether a file was written since this process has begun."""
-        return self._has_begun and self._begun_ns <= _times_ns(path)[1] <= time.time_ns() + _SKEW_NS
 
     def _say_once(self, line: str, topic: str = "") -> None:
         """Print a line, unless a process of this node has printed one on the same topic."""

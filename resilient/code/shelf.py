@@ -32,7 +32,7 @@ def source_key(name: str, checksum: str) -> str:
 
 
 def loads_of(name: str) -> str:
-    """Return the table with the checksums with which this node has loaded a generated file."""
+    """Return the table with the checksums of what this node has run of a file that is not kept."""
     return f"loads of {name}"
 
 

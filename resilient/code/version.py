@@ -173,7 +173,6 @@ def take(
     known: Mapping[str, bytes],
     arguments: Sequence[str],
     releases: dict[str, str],
-    without: Iterable[str] = (),
 ) -> CodeVersion:
     """Search for the source files, put their contents on the shelf, and return the version.
 
@@ -181,7 +180,6 @@ def take(
         roots: the names of the folders to search.
         known: files that belong to the version with this content, whatever the search finds.
         arguments: those of the script, which may name configuration files.
-        without: files that do not belong to the version.
     """
     taken_ns, roots = time.time_ns(), list(dict.fromkeys(roots))
     search = _SourceSearch(folders)
@@ -191,8 +189,8 @@ def take(
     thread.join(SEARCH_S)
     gap = f"it has taken more than {SEARCH_S:g} s" if thread.is_alive() else search.error
     search.is_over = True
-    sources, left_out = {**search.sources, **known}, shelf.keys(GENERATED).union(without)
-    files = keep(shelf, {name: sources[name] for name in sources if name not in left_out})
+    sources, generated = {**search.sources, **known}, shelf.keys(GENERATED)
+    files = keep(shelf, {name: sources[name] for name in sources if name not in generated})
     return CodeVersion(files, dict(search.configuration), releases, roots, taken_ns, gap)
 
 

@@ -368,7 +368,8 @@ class CodeVersions:
 
     def _changed_for_good(self, old: CodeVersion, new: CodeVersion, folders: Folders) -> set[str]:
         """Return the changed files that the old code would read from disk, too."""
-        used = {name: self.shelf.keys(tables.loads_of(name)) for name in self.shelf.keys(GENERATED)}
+        not_kept = self.shelf.keys(GENERATED) | (new.files.keys() - old.files.keys())
+        used = {name: self.shelf.keys(tables.loads_of(name)) for name in not_kept}
         names = new.configuration.keys() - old.configuration.keys()
         for name, value in old.configuration.items():
             content = versions.read_if_present(folders.path_of(name), versions.MAX_BYTES)

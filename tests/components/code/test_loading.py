@@ -42,9 +42,11 @@ def test_an_edit_during_a_set_up_reaches_no_process(tmp_path):
     node = Node(tmp_path)
     node.write({"lazy.py": OLD})
     edit = f"Path('lazy.py').write_text({NEW!r}); import lazy; print(lazy.f())"
-    assert node.run("", f"CODE.enter(CODE.digest); {edit}") == "old"
+    save = f"Path('early.py').write_text({OLD!r}); import early"
+    assert node.run(save, f"CODE.enter(CODE.digest); {edit}") == "old"
     assert "lazy.py is different on disk" in node.lines
-    assert node.run(edit) == "old"
+    node.write({"early.py": NEW})
+    assert node.run(f"{edit}; import early; print(early.f())") == "old\nold"
 
 
 def test_a_process_outwaits_the_search_of_another_and_names_a_cut_one(tmp_path):
@@ -95,17 +97,17 @@ def test_generated_files_come_from_disk_and_are_not_compared(tmp_path):
     node = Node(tmp_path)
     node.write({"early.py": "", "again.py": "", "marked.py": NOT_KEPT})
     preamble = """
-def make(name, load=importlib.import_module):
-    Path(f'{name}.py').write_text(f'pid = {os.getpid()}')
+def make(name, load=importlib.import_module, mark=''):
+    Path(f'{name}.py').write_text(f'pid = {os.getpid()}' + mark)
     assert load(name).pid == os.getpid(), name
-make('early')
+make('early', mark='\\n# resilient: read from disk')
 import again"""
     training = """
 import time; time.sleep(0.02)  # the clock of files is coarse
 make('marked'); make('fresh'); make('again', lambda name: importlib.reload(again))
 print(comparison.own_description().decode())"""
     first = node.run(preamble, training)
-    assert re.findall(r"resilient: (\S+py)", node.lines) == ["early.py", "fresh.py", "again.py"]
+    assert re.findall(r"resilient: (\S+py)", node.lines) == ["fresh.py", "again.py"]
     compare([first.encode(), node.run(preamble, training).encode()])
 
 
