@@ -81,7 +81,12 @@ class UpdateRequests:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
         old = self._check_job()
         if (new := await self._pool.code.take(old, command.ignored)) == old:
-            return new
+            if (waiting := self._state().update) is not None and not waiting.is_over:
+                return new  # this takes the waiting update back
+            raise ConfigError(
+                "no source file of the script has changed on this node. An update does not look at "
+                "installed packages or at data files: for these, stop the job and start it again"
+            )
         names = self._pool.code.changed(old, new)
         more = f" and {len(names) - MAX_NAMED_FILES} more" * (len(names) > MAX_NAMED_FILES)
         respond(ControlReply(f"a spare tries the new {', '.join(names[:MAX_NAMED_FILES])}{more}"))

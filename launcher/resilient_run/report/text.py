@@ -277,7 +277,7 @@ def update_text(update: Update) -> str:
         case UpdateStage.DONE if step:
             return f"{name} is done: the job runs this code from step {step} on"
         case UpdateStage.DONE:
-            return f"no file has changed, so the job keeps its code {update.code}"
+            return f"no source file has changed, so the job keeps its code {update.code}"
     result = f"returns to step {step} with" if step else "keeps"
     text = f"{name} is given up, and the job {result} its old code: {update.problem}"
     if cause is None:

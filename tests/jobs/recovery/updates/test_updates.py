@@ -102,7 +102,7 @@ def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, 
     disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=2"
     disk = disk if layout == "fsdp" else ()  # without a directory, a checkpoint has fewer names
     job = start(layout, "--spares=0", "--memory-checkpoint-every=1", *disk)
-    job.expect(0, "no file has changed")
+    job.expect(1, "no source file of the script has changed")
     job.edit(9, tail="def (")
     (options := job.script.with_name("run.yaml")).touch()
     job.expect(1, "run.yaml has changed")
