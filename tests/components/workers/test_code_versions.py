@@ -61,7 +61,8 @@ def test_code_travels_only_with_the_right_signature(tmp_path, monkeypatch):
     job = Job(tmp_path, has_secret=True)
     late = job.add("late", {"recipe.py": "print('new')"})
     assert job.join("late") == "" and late.run("import recipe", digest=job.digest) == "old"
-    assert b"'old'" in job.answers[-1] and b"idle" not in job.answers[-1]
+    sent = b"".join(job.answers)
+    assert b"'old'" in sent and b"idle" not in sent
     deceived = job.add("deceived", {}, key=b"another")
     assert "no node answers" in job.join("deceived") and not deceived.shelf.keys(SOURCES)
 
