@@ -11,6 +11,10 @@ and the leader sees the same worker as before. There are these reasons for a new
 * The last call has changed a value that cannot be set back (setup/first_values.py).
 * The last call has started a profiler, and has not stopped it.
 * The worker gets another rank than its preamble has read.
+
+**An error in the preamble does not end the new process,** because the state would end with it. The
+process reports the error like one of the train function, and can write or donate the state. At the
+next order to enter a generation, it passes the same file on to a further process.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ def start_again(
     predecessor: Page | None,
     *,
     with_all: bool,
+    inherited_fd: int | None = None,
 ) -> bool:
     """Replace this process by a new one, which carries out the order.
 
@@ -66,6 +71,7 @@ def start_again(
         order: the order to enter a generation.
         predecessor: the progress page that was attached to the order.
         with_all: all other ranks get new processes, too.
+        inherited_fd: the file of the last process, if the preamble of this one has failed.
 
     Returns:
         True if the agent has aborted the generation in the meantime, and False if the state cannot
@@ -81,12 +87,16 @@ def start_again(
     generators = None if is_stale else context.first_random_state
     with contextlib.ExitStack() as files:
         try:
-            # The parts of older steps may still be needed, too.
-            parts = context.protected.sources.parts(trusts_arena=with_all)
-            images = [PartImage(p) for p in parts if p.manifest.step <= order.resume_point.step]
-            num_bytes = sum(its.num_bytes for its in images)
-            file = files.enter_context(_new_file(num_bytes, client.handover.directory))
-            places = [its.write(file, progress) for its in images]
+            last_step = order.resume_point.step  # the parts of older steps may be needed, too
+            if inherited_fd is None:
+                parts = context.protected.sources.parts(trusts_arena=with_all)
+                images = [PartImage(part) for part in parts if part.manifest.step <= last_step]
+                num_bytes = sum(image.num_bytes for image in images)
+                file = files.enter_context(_new_file(num_bytes, client.handover.directory))
+                places = [image.write(file, progress) for image in images]
+            else:  # the host may have no room for a second copy
+                file = files.enter_context(open(inherited_fd, "ab", closefd=False))
+                places = _places_in(inherited_fd, last_step)
             records = context.protected.rank_state.borrowed
             rest = _Continuation(wire.encode(order), context.step, generators, records, places)
             file.write(as_tail(rest))
@@ -113,6 +123,17 @@ def start_again(
         variables = order.environment | {CODE_VERSION: order.code}
         client.ask_for_new_process(variables, [file.fileno(), *pages])
         os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
+
+
+def _read(fd: int) -> tuple[memoryview, _Continuation]:
+    data = memoryview(mmap.mmap(fd, 0, access=mmap.ACCESS_COPY))
+    return data, tail_of(data, _Continuation)
+
+
+def _places_in(fd: int, last_step: int) -> list[tuple[int, int]]:
+    """Return the places of the parts in this file, up to this step."""
+    data, rest = _read(fd)
+    return [(a, b) for a, b in rest.images if read_image(data[a:b])[0].manifest.step <= last_step]
 
 
 def _new_file(num_bytes: int, directory: str) -> BinaryIO:
@@ -163,9 +184,8 @@ def continue_order(
     """
     if not fds:
         return None
-    data = memoryview(mmap.mmap(fds[0], 0, access=mmap.ACCESS_COPY))
+    data, rest = _read(fds[0])
     os.close(fds[0])
-    rest: _Continuation = tail_of(data, _Continuation)
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)

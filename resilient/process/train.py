@@ -470,6 +470,17 @@ def wait_for_rank() -> None:
     _waited.append(client)
 
 
+def outlast_preamble(error: Exception) -> None:
+    """Keep the state of the last process, although the preamble of this one has failed.
+
+    It ends like `_Worker.run`, unless a further process takes over.
+    """
+    preamble.end()
+    client = AgentClient.from_environment()
+    assert client is not None
+    _WorkerWithoutScript(client, error).run(is_ready=True)
+
+
 class _Worker:
     """The training thread of a process that has an agent. It carries out the agent's orders."""
 
@@ -951,8 +962,8 @@ class _Worker:
                 reentered=reentered and not in_collective,
                 batch=None if in_collective else batch,
             )
-            if call is None and info.checkpoint is None:  # a connection within the job has failed
-                info = replace(info, outage="")
+            if call is None:
+                info = self._before_call(info)
             if isinstance(error, NameError) and call is not None and call.steps.follows_empty_pass:
                 empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)
                 info = replace(info, empty_pass=empty)
@@ -967,6 +978,10 @@ class _Worker:
             )
         client.send(report)
         client.page.act(Activity.WAITING)
+
+    def _before_call(self, info: ErrorInfo) -> ErrorInfo:
+        """Return the description of an error of `_join`, whose connections stay within the job."""
+        return replace(info, outage="") if info.checkpoint is None else info
 
     def _finding_of(self, call: TrainCall, error: BaseException, harm: Harm) -> ErrorInfo | None:
         """Return what this rank has found, if this is why the call has ended."""
@@ -1171,3 +1186,28 @@ class _Worker:
             step = order.step if 0 in order.shards and not poison else None
             client.send(ev.Persisted(wire.SELF, step, str(poison or ""), order.attempt, poison))
         client.page.act(Activity.WAITING)
+
+
+class _WorkerWithoutScript(_Worker):
+    """A worker whose new process has raised this error in its preamble; see new_process.py."""
+
+    def __init__(self, client: AgentClient, error: Exception) -> None:
+        super().__init__(client, lambda call: None, True, False, None)
+        self._error_of_preamble = error
+        self._inherited_fd = os.dup(client.handover.continuation[0])
+        self._first_rank: int | None = None
+
+    def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
+        if self._first_rank is None:  # the error is the answer to this order
+            self._first_rank = start.rank
+            return
+        if start.rank != self._first_rank:  # the rest of the preamble may seed with the rank
+            self._context.first_random_state = None
+        arguments = self._client, self._context, start, predecessor
+        new_process.start_again(*arguments, with_all=False, inherited_fd=self._inherited_fd)
+
+    def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
+        raise self._error_of_preamble
+
+    def _before_call(self, info: ErrorInfo) -> ErrorInfo:
+        return info

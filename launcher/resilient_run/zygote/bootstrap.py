@@ -236,7 +236,7 @@ def _unbuffer_streams() -> None:
 
 
 def _run_script(launch: Launch, handover: startup.Handover) -> int:
-    rank, local_rank = os.environ.get("RANK"), handover.local_rank
+    local_rank = handover.local_rank
     set_first_path(launch)
     _watch_preamble(handover)
     imports.begin_script()
@@ -247,9 +247,10 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
             from resilient.torch_private.elastic import bind_to_numa_node
 
             bind_to_numa_node(launch.numa_binding, local_rank)
-        execute = _prepare(launch)
-        set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
-        execute()
+        if (failure := _execute(launch, handover)) is not None:
+            from resilient.process.train import outlast_preamble
+
+            outlast_preamble(failure)
         return 0
     except SystemExit as error:
         if error.code and startup.HANDOVER in os.environ:  # no train function has ended it
@@ -274,6 +275,28 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
             cause = raised.with_traceback(error.__traceback__)
         _report(cause, time.monotonic() - started_s)
         return 1
+
+
+def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
+    """Run the script. Return the error of its preamble if this process has the state of another
+    one, and raise any other error."""
+    rank, pid = os.environ.get("RANK"), os.getpid()
+    try:
+        execute = _prepare(launch)
+        set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
+        execute()
+    except (Exception, SystemExit) as error:
+        if not handover.continuation or startup.HANDOVER not in os.environ or os.getpid() != pid:
+            raise
+        with contextlib.suppress(OSError):  # a file of @record would explain a later death
+            os.remove(os.environ.get("TORCHELASTIC_ERROR_FILE", ""))
+        strip_own_frames(error)
+        if isinstance(error, Exception):
+            return error
+        failure = RuntimeError(f"the script has called sys.exit({error.code!r}) in a new process")
+        failure.__context__ = error.__context__
+        return failure.with_traceback(error.__traceback__)
+    return None
 
 
 def _begin_code(launch: Launch, handover: startup.Handover) -> None:

@@ -68,16 +68,14 @@ class SimulatedOutage:
             self._last_of_rank_s = now_s
         return SERVICE_ERROR if fault.kind == "service" else STORAGE_ERROR
 
-    def ends_preamble(self, process: Process) -> bool:
-        """End a new process if its preamble fails, and return whether it does."""
+    def error_of_preamble(self, process: Process) -> ErrorInfo | None:
+        """Return the error that a new process meets before its train function."""
         fault = self._fault
         if fault is not None and self._cluster.timeline.now_s >= fault.at_s + fault.duration_s:
             self._fresh.add(process.worker)
         # Otherwise a process could open a handle on a storage that does not answer.
         place = 0 if fault is not None and fault.kind == "handles" else IN_PREAMBLE
-        if (error := self.error_of(process, place=place)) is not None:
-            process.exit(1, error)
-        return error is not None
+        return self.error_of(process, place=place)
 
     def ends_set_up(self, process: Process, rank: int) -> bool:
         """Let the rank fail before its restore, and return whether it does."""

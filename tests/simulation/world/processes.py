@@ -119,6 +119,7 @@ class Process:
         self.computing = -1  # the generation in which it notices no broken collective
         self._in_new_process = False  # for the newest order to enter a generation
         self._has_trained = False
+        self._lacks_script = False  # the preamble of its new process has failed
         plan = agent.state.plans.newest
         members = plan.members_on(worker.node) if plan is not None else []
         self._rank_seen = next((member.rank for member in members if member.slot == slot), None)
@@ -173,7 +174,10 @@ class Process:
         self.later(delay_s, self._ready)
 
     def _ready(self) -> None:
-        if self.stage != "starting" or self.doomed or self.cluster.outage.ends_preamble(self):
+        if self.stage != "starting" or self.doomed:
+            return
+        if (error := self.cluster.outage.error_of_preamble(self)) is not None:
+            self.exit(1, error)
             return
         settings = self.cluster.settings
         needs_rank = settings.reads_rank and self._rank_seen is None
@@ -229,7 +233,7 @@ class Process:
             if plan.generation <= self._missed:  # it reads the order and the abort together
                 copies = self.state_copies()
                 self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
-            elif self.code != plan.code:
+            elif self.code != plan.code or self._lacks_script:
                 self.code = plan.code
                 self._restart(plan)
             elif (self._in_new_process and self._has_trained) or self._lacks_rank(plan):
@@ -255,11 +259,14 @@ class Process:
             self.live = None
 
         def restarted() -> None:
-            if self.stuck or self.doomed or self.cluster.outage.ends_preamble(self):
+            if self.stuck or self.doomed:
                 return
-            self.is_restarting = False
+            self.is_restarting = self._lacks_script = False
             self.progress()
             self._take(plan)
+            if (error := self.cluster.outage.error_of_preamble(self)) is not None:
+                self._lacks_script = True
+                self.fail(error, in_collective=False)
             unread, self._unread = self._unread, []
             for action in unread:
                 self.later(0.0, action)

@@ -53,9 +53,9 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
     disk first."""
     config = draft.state.config
     has_time = outcome in (Outcome.DONE, Outcome.OUTAGE)  # an outage may hit the write, too
-    timeout_s = config.last_write_timeout_s if has_time else config.grace_s
     # A write that is under way continues, even if the outcome changes.
     ending = draft.state.ending or Ending(outcome)
+    timeout_s = config.last_write_timeout_s if has_time or ending.is_precaution else config.grace_s
     draft.set(ending=replace(ending, outcome=outcome, reason=reason, by_s=draft.now_s + timeout_s))
     draft.enter(Phase.COLLECTING)
     if ending.publisher is None:
@@ -67,8 +67,8 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
 def save_first(draft: DecisionDraft) -> None:
     """Try once to write the newest step as at the end of the job, and then continue the recovery.
 
-    The state of a rank is lost if its new process fails in the preamble. So the attempt with new
-    processes could lose steps that an end without this attempt would have saved.
+    The state of a rank is lost if its new process crashes or hangs in the preamble. So the attempt
+    with new processes could lose steps that an end without this attempt would have saved.
     """
     draft.set(ending=Ending(Outcome.TRAIN_FUNCTION_FAILED, is_precaution=True))
     end(draft, Outcome.TRAIN_FUNCTION_FAILED, "the new processes might fail to start")

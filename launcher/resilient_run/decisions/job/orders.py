@@ -46,7 +46,8 @@ def abort(draft: DecisionDraft, reason: str) -> None:
         draft.do(ev.AbortGeneration(plan.generation, workers, reason))
     draft.enter(Phase.STOPPING)
     draft.wait(WaitKind.LEAVE, f"the ranks to leave generation {plan.generation}", timeout_s)
-    if inside or state.drain is None or reason != state.drain.reason:  # else the end says it
+    is_of_stop = state.drain is not None and reason == state.drain.reason
+    if inside or not (is_of_stop or state.waits_for(WaitKind.SAME_FAULT)):  # else the end says why
         draft.why(reason)
 
 

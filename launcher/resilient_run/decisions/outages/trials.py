@@ -5,7 +5,7 @@ may simply have ended during the move. So **a node is excluded only if it fails 
 does its former work without an error.** If a few pauses have not helped, the job tries these:
 
 1. New processes, because a stale handle or a dead connection stays with its process. A rank would
-   lose its state if its new process failed in the preamble. So a *scout* tries the preamble first.
+   lose its state if its new process hung in the preamble. So a *scout* tries the preamble first.
 2. An exchange of the failing nodes with others. All ranks get the time to fail in this attempt.
 3. If the error has stayed with the nodes, also in new processes, they hand their ranks over. They
    are excluded if the very next attempt passes the step.

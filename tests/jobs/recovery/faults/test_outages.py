@@ -50,8 +50,10 @@ def main(job):
     model, optimizer = build()
     loader = job.loader(Data(), batch_size=1, num_workers=1)
     job.protect(model=model, optimizer=optimizer, loader=loader)
+    print("begins at step", job.step, flush=True)
     for _ in job.epochs(1):
         for x in loader:
+            read(f"step {job.step}")
             if job.step == 5 and is_due("kill"):
                 os.kill(os.getpid(), 9)
             step(model, optimizer, x)
@@ -62,18 +64,19 @@ read("preamble")
 main()
 """
 WAITING = "waiting for the end of an outage"
+ONLY_IN_PROCESSES = "--new-processes", "--spares=0", "--arena=no", "--memory-checkpoint-every=0"
 
 
-def line_of_plain_torch() -> str:
+def line_of_plain_torch(num_ranks: int = 2) -> str:
     import torch
 
     with torch.random.fork_rng([]):
         torch.manual_seed(0)
         model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    for batches in torch.arange(16.0).view(8, 2, 1, 1) / 16:
+    for batches in torch.arange(16.0).view(-1, num_ranks, 1, 1) / 16:
         for x in batches:
-            (model(x).square().sum() / 2).backward()
+            (model(x).square().sum() / num_ranks).backward()
         optimizer.step()
         optimizer.zero_grad()
     return f"weight {model.weight.item()}"
@@ -98,12 +101,35 @@ def test_a_job_outlasts_an_outage(launch, launcher, faults):
     assert not run.effects("ExcludeSlot"), run.text()
 
 
+def test_the_only_copy_outlasts_the_preambles_of_new_processes(launch, launcher):
+    faults = ["step 5", "preamble", "preamble"]
+    script = launcher.script(SCRIPT.replace("FAULTS", repr(faults)))
+    run = launch(*ONLY_IN_PROCESSES, script=script, num_ranks=1).wait()
+    assert run.code == 0 and line_of_plain_torch(num_ranks=1) in run.stdout, run.text()
+    assert len(list(script.parent.glob("fault-*"))) == len(faults), run.text()
+    assert run.stdout.count("begins at step 0") == 1, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "code"), [("raise TimeoutError", 74), ("raise SystemExit(3)", 1)])
+def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, line, code):
+    text = SCRIPT.replace("FAULTS", "['step 5']")
+    broken = text.replace('read("preamble")', f'if (HERE / "fault-0").exists(): {line}')
+    options = (*ONLY_IN_PROCESSES, f"--checkpoint-dir={tmp_path / 'saved'}", "--outage-timeout=3")
+    run = launch(*options, script=launcher.script(broken), num_ranks=2).wait()
+    assert run.code == code and "step 5 is on disk" in run.stderr, run.text()
+    assert "another rank has failed" not in run.stderr, run.text()
+    run = launch(*options, script=launcher.script(text), num_ranks=2).wait()
+    assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
+
+
 @pytest.mark.slow
 def test_a_job_saves_its_step_when_the_time_is_over(launch, launcher, tmp_path):
     script = launcher.script(SCRIPT.replace("FAULTS", "[]"))
     options = ("--spares=0", f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--outage-timeout=2")
     run = launch(*options, "--inject=bad-mount:rank=1,step=5", script=script, num_ranks=2).wait()
     assert run.code == 74 and "The next start continues from step 5" in run.stderr, run.text()
+    assert "another rank has failed" not in run.stderr, run.text()
     assert WAITING in run.stderr and "correct the script" not in run.stderr, run.text()
     run = launch(*options, script=script, num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
