@@ -98,16 +98,23 @@ def _may_wrap(kind: type) -> bool:
     return kind.__module__ != "builtins" or kind in _WRAPPERS
 
 
-def _links(error: BaseException) -> Iterator[_Link]:
-    """Yield the error and its causes, from the outside in. A cycle makes this endless."""
-    pending = [error]
-    while pending:
-        error = pending.pop()
+def _links(outermost: BaseException) -> Iterator[_Link]:
+    for error in wrapped_errors(outermost):
         if _TRACEBACK in (message := str(error)):
             yield from _printed_links(message)
         yield _Link(
             Exception if _is_between_processes(error) else type(error), message, _number(error)
         )
+
+
+def wrapped_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error and those for which it stands, from the outside in."""
+    pending, seen = [error], set()
+    while pending:
+        if id(error := pending.pop()) in seen:
+            continue
+        seen.add(id(error))
+        yield error
         cause = error.__cause__ or (error.__context__ if _may_wrap(type(error)) else None)
         # An exception group has several causes, and so has the error of a distributed checkpoint.
         causes = [cause, *getattr(error, "exceptions", ())]

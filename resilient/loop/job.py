@@ -394,6 +394,7 @@ class Job:
         A fault interrupts the wait at once, and leaves the future as it is. The time counts as no
         hang and no slowness of any rank. An error of the future is raised as it is. If the script
         does not handle it, the job repeats the step as in any outage, and blames no machine.
+        A bug such as a NameError ends the job without this wait.
 
         Any rank may wait alone, also in the set-up and in a section. Avoid a long wait between
         `optimizer.step()` and the next batch, because the rank has no complete step there.

@@ -478,7 +478,11 @@ def outlast_preamble(error: Exception) -> None:
     preamble.end()
     client = AgentClient.from_environment()
     assert client is not None
-    _WorkerWithoutScript(client, error).run(is_ready=True)
+    try:
+        _WorkerWithoutScript(client, error).run(is_ready=True)
+    finally:
+        failure.strip_own_frames(error)
+        client.restore_signals()
 
 
 class _Worker:

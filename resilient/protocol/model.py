@@ -173,6 +173,14 @@ class BadBatch(Struct, frozen=True):
     ends_data: bool = False
 
 
+_BUGS = {
+    *("builtins.NameError", "builtins.UnboundLocalError", "builtins.SyntaxError"),
+    *("builtins.TypeError", "builtins.AttributeError"),
+    *("builtins.ImportError", "builtins.ModuleNotFoundError"),
+}
+"""The errors of a request to a service that come from its code, and so do not pass with time."""
+
+
 class ErrorInfo(Struct, frozen=True):
     """The description of an exception. The coordinator compares errors to recognize repetitions.
 
@@ -222,7 +230,7 @@ class ErrorInfo(Struct, frozen=True):
     @property
     def is_outage(self) -> bool:
         """Whether something outside the job has failed, so that time may cure the error."""
-        return bool(self.outage or self.service)
+        return bool(self.outage or (self.service and self.type_name not in _BUGS))
 
     @property
     def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:

@@ -5,7 +5,7 @@ time to its progress page. The agent reads the page, so a wait sends no message.
 grows excuses a rank (hang_detector.py), so a process that freezes in a wait still hangs.
 
 An error of the future gets the name of the service as an attribute. If it ends the train function,
-the job treats it as an outage.
+the job treats it as an outage, unless its class is that of a bug (`ErrorInfo.is_outage`).
 
 A wait ignores a pause, because this rank cannot know whether the others have committed their step.
 A stop aborts the generation when the time of its pause is over.
@@ -23,8 +23,8 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from resilient.devices import timeouts
-from resilient.devices.device import chain
 from resilient.errors import ConfigError, Interrupted
+from resilient.outages import wrapped_errors
 from resilient.patches import around, patch
 from resilient.protocol.activity import QUANTUM_S
 from resilient.stderr import say
@@ -44,7 +44,8 @@ def service_of(error: BaseException) -> str:
     """Return the service that has caused the error, or ""."""
     if isinstance(error, ConfigError):
         return ""
-    return next((vars(cause)[_SERVICE] for cause in chain(error) if _SERVICE in vars(cause)), "")
+    names = (vars(cause).get(_SERVICE) for cause in wrapped_errors(error))
+    return next(filter(None, names), "")
 
 
 class ServiceWaits:

@@ -193,7 +193,8 @@ class Outage(Struct, frozen=True):
         step: it is over when the job has committed a later step.
         num_failures: the number of attempts that have failed.
         waited_s: for how long it had stopped the job at the last failure or plan.
-        skipped_at: the last two steps at which it has ended code that does not run again.
+        skipped_at: the last three steps after which it has ended code that does not run again. The
+            resume point before the first failure counts as one of them.
         nodes: those that have failed in the last attempt.
         proven: the suspects that are excluded if the current attempt passes the step.
         scouts: the workers that show whether a new process gets through the preamble.

@@ -175,6 +175,8 @@ class Console:
                 f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
                 f"memory, and tries again for {by_s - now_s:.0f} s"
             )
+        elif old is not None and old.is_precaution and new is None and now_s >= old.by_s:
+            self.say("the write has not ended within --last-write-timeout, so the job continues")
 
     def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from resilient.code.shelf import Shelf
 from resilient.protocol import startup
 from resilient.protocol.arenas import NodeArenas
-from resilient.protocol.model import TORCH_TIMEOUT_S, Member, Plan, Slot
+from resilient.protocol.model import Member, Plan, Slot
 from resilient_run.network import addresses
 from resilient_run.options import Options
 from resilient_run.report import metrics
@@ -138,7 +138,7 @@ def of_settings(
         arenas_path=f"/proc/{os.getpid()}/fd/{arenas.fd}" if options.arena != "no" else "",
         keeper_path=arenas.keeper_path,
         checks_finite=options.on_nan != "ignore",
-        wait_timeout_s=options.config.outage_timeout_s or TORCH_TIMEOUT_S,
+        wait_timeout_s=options.config.outage_timeout_s,
         new_processes=options.new_processes,
         resizing_option=_resizing_option(options),
         shelf_paths=shelf.paths,

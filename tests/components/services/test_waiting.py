@@ -41,6 +41,17 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
     assert process.context.page.service_wait() is None
 
 
+def test_a_bug_in_a_request_or_in_its_handler_is_no_outage() -> None:
+    of_server, of_request, of_handler = ValueError(), NameError(), KeyError()
+    with Process().enter() as job:
+        for error in of_server, of_request:
+            with pytest.raises(type(error)):
+                job.wait(answered(error), name="a")
+    of_handler.__context__ = of_server
+    errors = of_server, of_request, of_handler
+    assert [failure.describe(error).is_outage for error in errors] == [True, False, False]
+
+
 def test_an_abort_ends_the_wait_and_keeps_the_step_and_the_future() -> None:
     process, future = Process(), Future()
     with process.enter() as job, ThreadPoolExecutor() as pool:

@@ -196,6 +196,8 @@ def outage_among(faults: Sequence[Fault]) -> Fault | None:
             first = first or fault
         elif first is not None and fault.kind is FaultKind.HUNG:
             continue  # a rank that is killed after the error may have waited for the same storage
+        elif first is None and fault.kind is FaultKind.RAISED:
+            return None  # this error may have ended a server that the other ranks use
         elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE):
             return None
     return first
@@ -340,7 +342,7 @@ def why_not_done(state: JobState) -> str:
 
     The training may end while the job still tries whether a machine is to blame for skipped code.
     """
-    if state.outage is not None and len(state.outage.skipped_at) > 1:
+    if state.outage is not None and _fails_each_time(state.outage.skipped_at, state):
         return f"the training has ended, but code was skipped in an outage ({state.outage.text})"
     if state.exchange is not None and state.exchange.has_stayed:
         return ""
@@ -348,6 +350,17 @@ def why_not_done(state: JobState) -> str:
         if finding.symptom and finding.symptom[0] == _ANY_STEP:
             return f"the training has ended, but code was skipped: {finding.evidence}"
     return ""
+
+
+def _fails_each_time(steps: tuple[int, ...], state: JobState) -> bool:
+    """Return whether code has failed at equal distances up to the end of the training.
+
+    Other failures are separate outages, between which this code may have run many times.
+    """
+    if len(steps) < 3:
+        return False
+    first, second, last = steps
+    return second - first == last - second > state.generation.finished_step - last
 
 
 def _due_step(state: JobState, key: Symptom, fault: Fault) -> int:
@@ -376,6 +389,8 @@ def _details(fault: Fault) -> str:
 
 def _ranks_with(state: JobState, fault: Fault) -> frozenset[int]:
     """Return the ranks on which a hang or an anomaly began, or that have a fault of this kind."""
+    if fault.error is not None and fault.error.service:  # it says nothing about any machine
+        return frozenset()
     if fault.anomaly is not None:
         assert state.plan is not None
         began = fault.anomaly.ranks if isinstance(fault.anomaly, WrongStep) else ()

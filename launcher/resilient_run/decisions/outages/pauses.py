@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import next_due_step
 from resilient_run.decisions.job.orders import staff
 from resilient_run.decisions.outages import trials
 from resilient_run.decisions.state import Ending, JobState, Outage
@@ -49,13 +48,20 @@ def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
             draft.set(outage=replace(last, waited_s=0.0, num_failures=0))
     outage = _count_failure(draft, _in_words(cause.error))
     if cause.skips_code:  # only the next run of this code can show that the outage is over
-        steps = tuple(sorted({*outage.skipped_at, cause.step})[-2:])
-        step = max(outage.step, next_due_step(draft.state, cause))
-        draft.set(outage=replace(outage, step=step, skipped_at=steps))
+        _note_skipped(draft, outage, cause.step + (not cause.error.in_section))
     if _is_time_over(draft.state):
         trials.conclude(draft)
     elif trials.after_generation(draft, cause):
         draft.set_recovery(pause_s=FIRST_PAUSE_S)
+
+
+def _note_skipped(draft: DecisionDraft, outage: Outage, step: int) -> None:
+    """Let the outage last for twice the distance between its last two failures in skipped code."""
+    state = draft.state
+    assert state.plan is not None
+    before = [old for old in outage.skipped_at or (state.plan.resume_point.step,) if old < step]
+    due_step = max(step + 2 * (step - max(before, default=step - 1)), state.committed_step)
+    draft.set(outage=replace(outage, step=due_step, skipped_at=(*before[-2:], step)))
 
 
 def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None:

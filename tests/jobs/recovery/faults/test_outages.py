@@ -117,7 +117,7 @@ def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, li
     broken = text.replace('read("preamble")', f'if (HERE / "fault-0").exists(): {line}')
     options = (*ONLY_IN_PROCESSES, f"--checkpoint-dir={tmp_path / 'saved'}", "--outage-timeout=3")
     run = launch(*options, script=launcher.script(broken), num_ranks=2).wait()
-    assert run.code == code and "step 5 is on disk" in run.stderr, run.text()
+    assert run.code == code and "next start continues from step 5" in run.stderr, run.text()
     assert "another rank has failed" not in run.stderr, run.text()
     run = launch(*options, script=launcher.script(text), num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
