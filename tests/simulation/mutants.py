@@ -71,7 +71,7 @@ from resilient_run.decisions.members import (
     waits,
 )
 from resilient_run.decisions.members.membership import Membership
-from resilient_run.decisions.outages import pauses, trials
+from resilient_run.decisions.outages import back_off, trials
 from resilient_run.decisions.state import Ending, JobState, WorkerState
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
@@ -889,13 +889,13 @@ def counts_an_outage_as_a_bug(right: Callable[..., Any], state: JobState) -> Non
     """The error of an outage is counted like any other one."""
 
 
-@mistake((pauses, "_pause_s"), seed=2, family="outages")
-def pauses_do_not_grow(right: Callable[..., float], *_: Any) -> float:
+@mistake((back_off, "_back_off_s"), seed=2, family="outages")
+def back_offs_do_not_grow(right: Callable[..., float], *_: Any) -> float:
     """The job tries again each second."""
     return 1.0
 
 
-@mistake((pauses, "_is_time_over"), seed=2, family="outages")
+@mistake((back_off, "_is_time_over"), seed=2, family="outages")
 def waits_only_a_minute(right: Callable[..., bool], state: JobState) -> bool:
     """The job ignores the time that the user allows for an outage."""
     return state.outage is not None and state.outage.waited_s > 60

@@ -186,7 +186,7 @@ class RollBack(Struct, frozen=True):
 
 
 class Outage(Struct, frozen=True):
-    """An outage in progress; see outages/pauses.py and outages/trials.py.
+    """An outage in progress; see outages/back_off.py and outages/trials.py.
 
     Attributes:
         text: its newest error, for people.
@@ -444,7 +444,7 @@ class RecoveryState(Struct, frozen=True):
         scan_done: a worker has looked for it.
         scan_problems: the errors of the storage, from each look that has failed.
         scan_outage: the node and the error of the last look, if an outage has made it fail.
-        failed_s, pause_s: when the last attempt has failed in an outage, and the pause after it.
+        failed_s, back_off_s: when the last attempt has failed in an outage, and its back-off.
         needs_test: all nodes must be tested before the next plan.
         tests_until_s: after this time, a failed test of all nodes is not repeated. None: there has
             been no such test.
@@ -461,7 +461,7 @@ class RecoveryState(Struct, frozen=True):
     scan_problems: tuple[str, ...] = ()
     scan_outage: tuple[str, str] | None = None
     failed_s: float | None = None
-    pause_s: float = 0.0
+    back_off_s: float = 0.0
     needs_test: bool = False
     tests_until_s: float | None = None
     remedy: Remedy | None = None

@@ -57,7 +57,7 @@ from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import explain, outage_among, root_cause
 from resilient_run.decisions.job.ending import has_finished
 from resilient_run.decisions.job.orders import abort, pause, staff, wait_for_killed
-from resilient_run.decisions.outages import pauses
+from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.state import JobState
 
 MAX_ATTEMPTS = 3
@@ -348,7 +348,7 @@ def _judge(draft: DecisionDraft) -> None:
     elif cause is not None and _may_be_of_code(cause):
         _fail(draft, "the new code has failed", cause)
     elif cause is not None and cause.error is not None and cause.is_outage:
-        pauses.note_failed_probation(draft, cause.error)
+        back_off.note_failed_probation(draft, cause.error)
 
 
 def _may_be_of_code(fault: Fault) -> bool:

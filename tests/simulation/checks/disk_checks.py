@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from resilient.protocol import events as ev
 from resilient.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.job.ending import MAX_PAUSE_S
+from resilient_run.decisions.job.ending import MAX_BACK_OFF_S
 from resilient_run.decisions.state import Decision, JobState
 
 if TYPE_CHECKING:
@@ -226,7 +226,7 @@ class DiskChecks:
     def _has_tried_enough(self, its: _Term, state: JobState, clock_s: float) -> bool:
         """Return whether the job has written for as long as it may, or cannot reach its state."""
         config, now_s = self.cluster.settings.config, self.cluster.timeline.now_s
-        is_trying = its.attempt is not None or now_s - its.failed_s <= MAX_PAUSE_S + SLACK_S
+        is_trying = its.attempt is not None or now_s - its.failed_s <= MAX_BACK_OFF_S + SLACK_S
         if state.drain is None:
             return is_trying and now_s - its.began_s >= config.last_write_timeout_s - SLACK_S
         is_away = state.unreachable_nodes or any(

@@ -20,7 +20,7 @@ STORAGE_ERROR = ErrorInfo("builtins.OSError", "data.py:9 in read", outage="OSErr
 SERVICE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in main", service="engine")
 REPLACED_WITHIN_S = 90.0
 MAX_ATTEMPTS = 30
-"""Growing pauses allow no more attempts than this in the time that a simulated job waits."""
+"""Growing back-offs allow no more attempts than this in the time that a simulated job waits."""
 
 
 class SimulatedOutage:
@@ -119,7 +119,7 @@ class SimulatedOutage:
             counts = state.num_without_progress, state.deaths, state.errors_seen, state.num_faults
             ensure(not any(counts), "an outage blames nobody", f"the job has counted {counts}")
             number = len(self._cluster.checks.plans)
-            ensure(number <= MAX_ATTEMPTS, "pauses grow", f"{number} generations")
+            ensure(number <= MAX_ATTEMPTS, "back-offs grow", f"{number} generations")
 
     def at_end(self) -> None:
         cluster, fault, ensure = self._cluster, self._fault, self._cluster.checks.ensure

@@ -204,7 +204,7 @@ def outage_among(faults: Sequence[Fault]) -> Fault | None:
 
 
 def _judge_outage(state: JobState) -> FaultVerdict | None:
-    """Return the verdict after an outage, which counts against nothing; see outages/pauses.py."""
+    """Return the verdict after an outage, which counts against nothing; see outages/back_off.py."""
     is_outage = state.root_cause is not None and state.root_cause.is_outage
     return FaultVerdict(state, None, "trying again after an outage") if is_outage else None
 

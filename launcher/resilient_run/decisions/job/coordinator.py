@@ -65,7 +65,7 @@ The decisions keep the following promises, and the simulator checks their conseq
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
    deaths in each slot, and the generations without progress. A failure whose code does not run
    again counts as repeated at any later step, so a job that keeps skipping code is never done.
-   An outage counts for none of these, and has a time limit instead (outages/pauses.py).
+   An outage counts for none of these, and has a time limit instead (outages/back_off.py).
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
     no plan has another size or another mesh.
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
@@ -134,7 +134,7 @@ from resilient_run.decisions.job.script import avoid_node, stop_script
 from resilient_run.decisions.job.stop_requests import handle_command, handle_request, release_asked
 from resilient_run.decisions.job.transitions import advance, is_held_outside
 from resilient_run.decisions.members.membership import excluded_ranks
-from resilient_run.decisions.outages import pauses
+from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.state import (
     Decision,
     JobState,
@@ -735,7 +735,7 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
     if event.error is not None and event.error.is_outage and not event.in_rehearsal:
         if known.slot is not None or draft.state.phase is Phase.RUNNING:
-            pauses.note_failed_start(draft, event.worker.node, event.error)
+            back_off.note_failed_start(draft, event.worker.node, event.error)
         return
     if event.in_rehearsal:
         pass  # this says nothing about the machine, and the next worker does not rehearse

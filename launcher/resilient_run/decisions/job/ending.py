@@ -36,8 +36,8 @@ from resilient_run.decisions.members.donors import slot_for_reader, starting_on
 from resilient_run.decisions.members.placement import needs_mesh
 from resilient_run.decisions.state import Drain, Ending, JobState
 
-MAX_PAUSE_S = 30
-"""The pause after a failed write grows by one second with each failure, up to this time."""
+MAX_BACK_OFF_S = 30
+"""The back-off after a failed write grows by one second with each failure, up to this time."""
 
 _CLAIM_THE_DISK = (Outcome.DONE, Outcome.DRAINED)
 """The outcomes whose exit codes say that the newest step is on disk."""
@@ -317,7 +317,7 @@ def note_written(draft: DecisionDraft, event: ev.Persisted) -> None:
         draft.set_ending(outcome=outcome, reason=reason, publisher=None, shard_writers=frozenset())
     elif event.note:
         num_failures = ending.num_failures + 1
-        retry_s = draft.now_s + min(num_failures, MAX_PAUSE_S)
+        retry_s = draft.now_s + min(num_failures, MAX_BACK_OFF_S)
         draft.set_ending(problem=event.note, num_failures=num_failures, retry_s=retry_s)
         draft.set_ending(publisher=None, shard_writers=frozenset())
     elif event.worker == ending.publisher:

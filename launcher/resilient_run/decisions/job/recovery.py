@@ -4,7 +4,7 @@
 conditions in their order, and the first one that does not hold is the wait of the job:
 
 1. There are enough nodes and ranks. A node test that is due comes before that (inspection.py), and
-   so does the pause in an outage (outages/pauses.py).
+   so does the back-off in an outage (outages/back_off.py).
 2. No newer step can appear any more: on disk, on a node that was cut off, or from a reader.
 3. Every slot has a ready worker.
 4. The last generation cannot be training elsewhere.
@@ -77,7 +77,7 @@ from resilient_run.decisions.members.placement import (
     without_waiting,
 )
 from resilient_run.decisions.members.standby import slots_of
-from resilient_run.decisions.outages import pauses
+from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.state import (
     Drain,
     Ending,
@@ -158,7 +158,7 @@ class GiveUp(NamedTuple):
 
 
 class ScanLater(NamedTuple):
-    """Look at the disk again after a pause, because this node has met this error of an outage."""
+    """Look at the disk again after a back-off, because this node has met this outage."""
 
     node: str
     text: str
@@ -223,7 +223,7 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             advance(draft)
         case ScanLater(node, text):
             draft.set_recovery(scan_problems=(), scan_outage=None)
-            pauses.note_failed_node(draft, node, text)
+            back_off.note_failed_node(draft, node, text)
             advance(draft)
         case RetestNodes():
             draft.set_recovery(needs_test=True)
@@ -288,7 +288,7 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
     if is_leaving and not state.plan.nodes & (state.nodes.keys() - state.leaving_nodes):
         yield _stop(state, now_s)
         return
-    if (action := pauses.before_attempt(state, now_s)) is not None:
+    if (action := back_off.before_attempt(state, now_s)) is not None:
         yield action
     else:
         yield from _get_members(state, now_s)
@@ -296,7 +296,7 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
 
 def _can_shrink_in_outage(state: JobState) -> bool:
     """Return whether the job goes on without the workers that an outage keeps from starting."""
-    if not pauses.has_waited_for_workers(state):
+    if not back_off.has_waited_for_workers(state):
         return False
     chosen = choose_members(state, give_up_waiting=True)
     if chosen.late_sources or too_few(state, chosen):
@@ -820,7 +820,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),
         recovery=RecoveryState(),
-        outage=pauses.with_time(state, draft.now_s),
+        outage=back_off.with_time(state, draft.now_s),
         new_ranks=_new_ranks(state.plan, plan),
     )
     draft.enter(Phase.RESTORING)

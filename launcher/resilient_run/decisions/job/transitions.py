@@ -57,20 +57,20 @@ from resilient_run.decisions.job.orders import (
 from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.scale_up import scale_up_due_s
 from resilient_run.decisions.members.standby import slots_of, usable_nodes
-from resilient_run.decisions.outages import pauses, trials
+from resilient_run.decisions.outages import back_off, trials
 from resilient_run.decisions.state import GenerationState, JobState, Roster
 
 
 def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
-    pauses.end_if_passed(draft)
+    back_off.end_if_passed(draft)
     machines.exclude_suspects(draft)
     while True:
         updates.advance(draft)
         before = draft.state
         _ADVANCE[draft.state.phase](draft)
         if draft.state.phase is before.phase or draft.state.finished:
-            pauses.restart_workers(draft)
+            back_off.restart_workers(draft)
             updates.limit_generation(draft)
             return
 
@@ -293,7 +293,7 @@ def _decide(draft: DecisionDraft) -> None:
     draft.enter(Phase.COLLECTING)
     cause = draft.state.root_cause
     if verdict.outcome is None and cause is not None and cause.is_outage:
-        pauses.note_failed_generation(draft, cause)
+        back_off.note_failed_generation(draft, cause)
         return
     trials.interrupt(draft)
     verdict = anomalies.review(draft, machines.review(draft, verdict))

@@ -1,1 +1,1 @@
-"""What a job does while a storage, a connection or a service fails. Begin to read at pauses.py."""
+"""What a job does while a storage, a connection or a service fails. Begin at back_off.py."""

@@ -2,7 +2,7 @@
 
 For other faults, it is a proof if a standby node passes the step (job/machines.py). But an outage
 may simply have ended during the move. So **a node is excluded only if it fails while another node
-does its former work without an error.** If a few pauses have not helped, the job tries these:
+does its former work without an error.** If a few back-offs have not helped, the job tries these:
 
 1. New processes, because a stale handle or a dead connection stays with its process. A rank would
    lose its state if its new process hung in the preamble. So a *scout* tries the preamble first.
@@ -31,7 +31,7 @@ from resilient_run.decisions.state import JobState, Outage
 
 PATIENCE_S, PATIENCE_OF_ALL_S = 5.0, 60.0
 """The time before the first trial, if only some nodes fail, and if all do."""
-BACKOFF = 4
+AGE_FACTOR = 4
 """A trial is expensive, so it is repeated only when the outage has become this many times older."""
 SCOUTED = "it has only tried the preamble"
 
@@ -123,7 +123,7 @@ def _renew(draft: DecisionDraft, nodes: frozenset[str]) -> bool:
         return False
     scouts = {scout.node: known.status for scout in outage.scouts if (known := state.worker(scout))}
     if Status.STARTING in scouts.values():  # a stale mount may also block it for ever
-        if outage.waited_s >= state.config.outage_timeout_s / BACKOFF:
+        if outage.waited_s >= state.config.outage_timeout_s / AGE_FACTOR:
             _set(draft, has_tried_processes=True)
         return False
     _end_scouts(draft)
@@ -132,7 +132,7 @@ def _renew(draft: DecisionDraft, nodes: frozenset[str]) -> bool:
     ranks &= state.roster.alive
     if not ranks or not _is_safe(state, ranks, has_scouted=nodes <= scouts.keys()):
         return False
-    _set(draft, renew_s=BACKOFF * outage.waited_s)
+    _set(draft, renew_s=AGE_FACTOR * outage.waited_s)
     draft.set_recovery(renewed=tuple(state.workers_of(ranks)))
     text = f"starting {describe(ranks)} again, to see whether an old process is to blame"
     draft.do(ev.MoveRanks(f"{text}: {_finding(state).evidence}"))
@@ -170,7 +170,7 @@ def _move(draft: DecisionDraft, nodes: frozenset[str], cause: Fault) -> bool:
         draft.do(ev.MoveRanks(f"{text}: {finding.evidence}"))
     elif not machines.suspect(draft, nodes, finding):
         return False
-    _set(draft, move_s=BACKOFF * _outage(state).waited_s)
+    _set(draft, move_s=AGE_FACTOR * _outage(state).waited_s)
     return True
 
 

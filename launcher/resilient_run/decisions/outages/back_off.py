@@ -1,4 +1,4 @@
-"""Lets a job outlast an outage: it keeps its state, and tries again after growing pauses.
+"""Lets a job outlast an outage: it keeps its state, and tries again after growing back-offs.
 
 An *attempt* fails if an error of an outage (`ErrorInfo.is_outage`) ends a generation, a worker in
 its preamble, or the look at the disk. **Such an attempt uses up time, and nothing else.** It is no
@@ -6,8 +6,8 @@ repeated error, no death of a slot, no fault of a node, and no generation withou
 outage is over when the job passes its step. The job ends if it has stood still for
 `Config.outage_timeout_s` before that.
 
-Each plan carries the time that is used up. So a new leader only repeats the pauses since the last
-plan. trials.py finds out whether an old process or one machine only looks like an outage.
+Each plan carries the time that is used up. So a new leader only repeats the back-offs since the
+last plan. trials.py finds out whether an old process or one machine only looks like an outage.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from resilient_run.decisions.job.orders import staff
 from resilient_run.decisions.outages import trials
 from resilient_run.decisions.state import Ending, JobState, Outage
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 30.0
+FIRST_BACK_OFF_S, MAX_BACK_OFF_S = 1.0, 30.0
 
 _STARTING_WORKERS = (
     WaitKind.WORKERS,
@@ -38,7 +38,7 @@ _STARTING_WORKERS = (
 
 
 def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
-    """Begin a pause, because an outage has ended the generation. Before a trial, it is short."""
+    """Begin a back-off, because an outage has ended the generation. Before a trial, it is short."""
     assert cause.error is not None
     last = draft.state.outage
     if last is not None and last.skipped_at and not cause.skips_code:
@@ -52,7 +52,7 @@ def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
     if _is_time_over(draft.state):
         trials.conclude(draft)
     elif trials.after_generation(draft, cause):
-        draft.set_recovery(pause_s=FIRST_PAUSE_S)
+        draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
 
 
 def _note_skipped(draft: DecisionDraft, outage: Outage, step: int) -> None:
@@ -65,15 +65,15 @@ def _note_skipped(draft: DecisionDraft, outage: Outage, step: int) -> None:
 
 
 def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None:
-    """Start the next worker only after a pause, because an outage has ended one in its preamble."""
+    """Start the next worker after a back-off, because an outage has ended one in its preamble."""
     state = draft.state
     if state.waits_for(*_STARTING_WORKERS):
         note_failed_node(draft, node, _in_words(error))
     elif state.phase is Phase.RUNNING and state.generation.staff_s == inf:
         # The job trains, so it has no reason to give up, and little reason to hurry.
         number = state.generation.num_failed_starts + 1
-        pause_s = _pause_s(number, max(state.config.outage_timeout_s, MAX_PAUSE_S))
-        draft.set_generation(num_failed_starts=number, staff_s=draft.now_s + pause_s)
+        back_off_s = _back_off_s(number, max(state.config.outage_timeout_s, MAX_BACK_OFF_S))
+        draft.set_generation(num_failed_starts=number, staff_s=draft.now_s + back_off_s)
 
 
 def note_failed_probation(draft: DecisionDraft, error: ErrorInfo) -> None:
@@ -84,10 +84,10 @@ def note_failed_probation(draft: DecisionDraft, error: ErrorInfo) -> None:
 
 
 def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
-    """Begin a pause, because this node could not do its part for the next plan."""
+    """Begin a back-off, because this node could not do its part for the next plan."""
     _count_failure(draft, text)
     if not _is_time_over(draft.state) and trials.after_node(draft, node):
-        draft.set_recovery(pause_s=FIRST_PAUSE_S)
+        draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
 
 
 def _count_failure(draft: DecisionDraft, text: str) -> Outage:
@@ -95,17 +95,17 @@ def _count_failure(draft: DecisionDraft, text: str) -> Outage:
     last = with_time(state, draft.now_s) or Outage(text, state.committed_step)
     step = max(last.step, state.committed_step)
     outage = replace(last, text=text, step=step, num_failures=last.num_failures + 1)
-    left_s = max(state.config.outage_timeout_s - outage.waited_s, FIRST_PAUSE_S)
-    pause_s = _pause_s(outage.num_failures, min(left_s, MAX_PAUSE_S))
+    left_s = max(state.config.outage_timeout_s - outage.waited_s, FIRST_BACK_OFF_S)
+    back_off_s = _back_off_s(outage.num_failures, min(left_s, MAX_BACK_OFF_S))
     draft.set(outage=outage)
-    draft.set_recovery(failed_s=draft.now_s, pause_s=pause_s)
+    draft.set_recovery(failed_s=draft.now_s, back_off_s=back_off_s)
     if not _is_time_over(draft.state):
         draft.why(f"attempt {outage.num_failures} has failed in an outage")
     return outage
 
 
-def _pause_s(num_failures: int, max_s: float) -> float:
-    return min(FIRST_PAUSE_S * 2.0 ** min(num_failures - 1, 20), max_s)
+def _back_off_s(num_failures: int, max_s: float) -> float:
+    return min(FIRST_BACK_OFF_S * 2.0 ** min(num_failures - 1, 20), max_s)
 
 
 def _in_words(error: ErrorInfo) -> str:
@@ -131,7 +131,7 @@ def _is_time_over(state: JobState) -> bool:
 
 
 def before_attempt(state: JobState, now_s: float) -> Wait | Ending | None:
-    """Return the pause, or the end of the job. Return None if the job may try to continue."""
+    """Return the back-off, or the end of the job. Return None if the job may try to continue."""
     outage, recovery = state.outage, state.recovery
     if outage is None or recovery.failed_s is None:
         return None
@@ -143,13 +143,13 @@ def before_attempt(state: JobState, now_s: float) -> Wait | Ending | None:
         )
     # A node that leaves has little time, and needs a generation to hand its state over.
     is_urgent = state.drain_requested_nodes - state.released_nodes - state.release_requests.keys()
-    until_s = recovery.failed_s + min(recovery.pause_s, FIRST_PAUSE_S if is_urgent else inf)
+    until_s = recovery.failed_s + min(recovery.back_off_s, FIRST_BACK_OFF_S if is_urgent else inf)
     text = f"the next attempt in an outage ({outage.text})"
     return Wait(WaitKind.OUTAGE, text, until_s) if now_s < until_s else None
 
 
 def has_waited_for_workers(state: JobState) -> bool:
-    """Return whether replacements have had their time, although each pause has ended their wait."""
+    """Return whether replacements have had their time, although each back-off ends their wait."""
     if state.outage is None or state.recovery.failed_s is None:
         return False
     faults = state.recovery.faults
