@@ -175,7 +175,8 @@ class BadBatch(Struct, frozen=True):
 
 _BUGS = {
     *("builtins.NameError", "builtins.UnboundLocalError", "builtins.SyntaxError"),
-    *("builtins.TypeError", "builtins.AttributeError"),
+    *("builtins.TypeError", "builtins.AttributeError", "builtins.ZeroDivisionError"),
+    *("builtins.KeyError", "builtins.IndexError", "builtins.NotImplementedError"),
     *("builtins.ImportError", "builtins.ModuleNotFoundError"),
 }
 """The errors of a request to a service that come from its code, and so do not pass with time."""

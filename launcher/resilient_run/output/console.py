@@ -238,9 +238,10 @@ class Console:
         if cause is None or not cause.skips_code or decision.state.outcome is not None:
             return
         if not cause.in_section and not (cause.error and cause.error.in_section):
+            warning = "" if cause.is_outage else "If the script fails there again, the job ends. "
             self.say(
-                f"{skipped_text(cause)}, because the other ranks have completed the step. If the "
-                "script fails there again, the job ends. Code in job.every() is repeated instead"
+                f"{skipped_text(cause)}, because the other ranks have completed the step. "
+                f"{warning}Code in job.every() is repeated instead"
             )
 
     def _tell_recovered(self, recovery: Recovery) -> None:

@@ -42,7 +42,7 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
 
 
 def test_a_bug_in_a_request_or_in_its_handler_is_no_outage() -> None:
-    of_server, of_request, of_handler = ValueError(), NameError(), KeyError()
+    of_server, of_request, of_handler = ValueError(), KeyError(), ValueError()
     with Process().enter() as job:
         for error in of_server, of_request:
             with pytest.raises(type(error)):

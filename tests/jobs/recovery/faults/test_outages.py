@@ -50,7 +50,7 @@ def main(job):
     model, optimizer = build()
     loader = job.loader(Data(), batch_size=1, num_workers=1)
     job.protect(model=model, optimizer=optimizer, loader=loader)
-    print("begins at step", job.step, flush=True)
+    print(f"begins at step {job.step}\\n", end="")
     for _ in job.epochs(1):
         for x in loader:
             read(f"step {job.step}")
@@ -121,6 +121,19 @@ def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, li
     assert "another rank has failed" not in run.stderr, run.text()
     run = launch(*options, script=launcher.script(text), num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
+
+
+@pytest.mark.slow
+def test_shards_in_arenas_outlast_the_preambles_of_new_processes(launch, launcher):
+    faults = ["step 5", "preamble", "preamble", "preamble"]
+    text = SCRIPT.replace("FAULTS", repr(faults)).replace("if job.rank == 0", "if True")
+    text = text.replace("nn.parallel", "distributed.fsdp")
+    text = text.replace("DistributedDataParallel", "fully_shard")
+    script = launcher.script(text.replace("module.weight", "weight.full_tensor()"))
+    run = launch(*ONLY_IN_PROCESSES, "--arena=yes", script=script, num_ranks=2).wait()
+    assert run.code == 0 and line_of_plain_torch().split()[1] in run.stdout, run.text()
+    assert len(list(script.parent.glob("fault-*"))) == len(faults), run.text()
+    assert run.stdout.count("begins at step 0") == 2, run.text()
 
 
 @pytest.mark.slow
