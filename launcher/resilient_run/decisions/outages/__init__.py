@@ -1,1 +1,1 @@
-"""What a job does while a storage, a connection or a service fails. Begin at back_off.py."""
+"""What a job does while something outside it fails. Begin to read at back_off.py."""
