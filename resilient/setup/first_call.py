@@ -128,7 +128,9 @@ class FirstCall(Replicated):
         self.choices = {
             key: rest.pop(key) for key in state if key.startswith(CHOICE)
         } | self.choices
-        self._edited = {key: rest.pop(key) for key in state if key.startswith(_EDITED)}
+        # `job.epochs` restores this object once more, after `note_changes`.
+        edited = {key: rest.pop(key) for key in state if key.startswith(_EDITED)}
+        self._edited = edited | self._edited
         self.hyperparameters = rest
 
 
