@@ -159,9 +159,10 @@ class DiskChecks:
 
     def _complaint(self, its: _Term, state: JobState, clock_s: float) -> tuple[str, str] | None:
         disk, outcome = self.cluster.disk, state.outcome
-        if outcome in (Outcome.DONE, Outcome.DRAINED):
+        has_lost = state.ending is not None and " lost, because" in state.ending.reason
+        if outcome in (Outcome.DONE, Outcome.DRAINED) or has_lost:
             step, on_disk = self._newest_held(state), disk.newest(its.damaged) or 0
-            text = f"{outcome.value}, but memory has step {step}, and the disk has {on_disk}"
+            text = f"{outcome}, but memory has step {step}, and the disk has {on_disk}"
             return ("saved", text) if step > on_disk else self._untold_loss(state, on_disk)
         if outcome is Outcome.NOT_SAVED and not self._has_tried_enough(its, state, clock_s):
             return "last write", "the job gives up, although it has time for another attempt"
@@ -177,11 +178,12 @@ class DiskChecks:
         return None
 
     def _untold_loss(self, state: JobState, on_disk: int) -> tuple[str, str] | None:
-        """Complain if the disk lacks a reported step of the last generation, without a word."""
+        """Complain if the disk lacks a reported step of the last generation, and the job hides it."""
         assert state.ending is not None
         num_lost = state.generation.step - on_disk
         is_given_up = state.has_anomaly or state.doubts_disk
-        if num_lost <= 0 or is_given_up or " lost, because" in state.ending.reason:
+        has_code = state.outcome is Outcome.NOT_SAVED or state.probation is not None
+        if num_lost <= 0 or is_given_up or (has_code and " lost, because" in state.ending.reason):
             return None
         return "saved", f"the job does not say that it has lost {num_lost} steps"
 

@@ -274,3 +274,4 @@ def test_a_stopped_job_says_that_its_last_step_is_lost() -> None:
     assert "not written" not in scenario.state.ending.reason
     scenario.line("exited w1 -9")
     assert "40 steps are lost" in scenario.state.ending.reason
+    assert scenario.state.outcome is Outcome.NOT_SAVED

@@ -359,14 +359,15 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
         return
     if ending.is_written:
         reason += f"; step {state.persisted_step} is on disk"
-    if ending.outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
+    outcome = ending.outcome
+    if outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
         steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
         reached = _on_disk(state) + num_lost
-        why = f"no whole copy of step {reached} was left"
-        if state.probation is not None:
-            why = "the new code was still on probation"
+        why = "the new code was still on probation"  # such steps do not count yet
+        if state.probation is None or (state.plan and state.plan.resume_point.step > _on_disk(state)):
+            outcome, why = Outcome.NOT_SAVED, f"no whole copy of step {reached} was left"
         reason += f"; {steps} lost, because {why}"
-    close(draft, ending.outcome, reason)
+    close(draft, outcome, reason)
 
 
 def _num_lost_steps(state: JobState) -> int:

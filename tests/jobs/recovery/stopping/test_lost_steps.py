@@ -57,7 +57,7 @@ def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
 @pytest.mark.slow
 def test_a_stop_whose_time_runs_out_says_how_many_steps_it_loses(start):
     run = start("--stop=stuck --step=18", "--shutdown-timeout=12").wait()
-    assert run.code == 75 and f"{18 - step_on_disk(run)} steps are lost" in run.stderr, run.text()
+    assert run.code == 74 and f"{18 - step_on_disk(run)} steps are lost" in run.stderr, run.text()
 
 
 @pytest.mark.slow
