@@ -306,6 +306,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         num_without_progress: number of attempts in a row without progress; see faults/progress.py.
         repeated_step: the highest step below `committed_step` at which an attempt has ended.
             A new step and a roll-back reset it.
+        num_total_losses: how often all ranks were lost with their nodes since the job has advanced.
     """
 
     nodes: Mapping[str, int] = {}
@@ -361,6 +362,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
     repeated_step: int = 0
+    num_total_losses: int = 0
 
 
 class NodeTest(Struct, frozen=True):

@@ -275,3 +275,23 @@ def test_a_stopped_job_says_that_its_last_step_is_lost() -> None:
     scenario.line("exited w1 -9")
     assert "40 steps are lost" in scenario.state.ending.reason
     assert scenario.state.outcome is Outcome.NOT_SAVED
+
+
+@pytest.mark.parametrize(("checkpoint_every", "num_plans"), [(10, 25), (100, 11)])
+def test_the_loss_of_all_nodes_ends_only_a_job_that_does_not_advance(
+    checkpoint_every: int, num_plans: int
+) -> None:
+    scenario = Scenario()
+    for line in ("config persists=yes max_nodes=2 num_spares=0", "cluster 1 1", "stepped w0 step=1"):
+        scenario.line(line)
+    for number in range(1, 26):
+        step, worker = 100 + 100 * ((number - 1) // checkpoint_every), f"w{number}"
+        for line in ("node-left n0", "node n0 1", f"ready {worker}"):
+            scenario.line(line)
+        scenario.line(f"persisted {worker} step={step}")
+        if scenario.state.outcome is not None:
+            assert "all nodes were lost 10 times" in scenario.state.ending.reason
+            break
+        scenario.line("enter")
+        scenario.line(f"stepped {worker} step={step + 1}")
+    assert scenario.state.plan.generation == num_plans

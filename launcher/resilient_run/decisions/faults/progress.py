@@ -6,6 +6,9 @@ has returned. `DecisionDraft.know` begins the count anew whenever it learns of s
 A job may have to repeat hours of steps, and meets unrelated faults in this time. So the repeated
 steps have a highest one of their own, and the count also begins anew above that one. It cannot do
 so for ever, because this mark only rises, and stays below the highest step of the job.
+
+If all nodes are lost at once, only the next resume point shows whether the job has advanced. Such
+*total losses* have a count of their own. It has a higher limit, because preemptions come in bursts.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from msgspec.structs import replace
 from resilient.protocol.anomalies import Spike
 from resilient.protocol.model import FaultKind
 from resilient_run.decisions.state import JobState
+
+MAX_TOTAL_LOSSES = 10
 
 
 def has_new_step(state: JobState) -> bool:
@@ -35,6 +40,15 @@ def count_attempt(state: JobState, *, is_excused: bool) -> JobState:
     if state.repeated_step < state.generation.step < state.committed_step:
         return replace(state, num_without_progress=0, repeated_step=state.generation.step)
     return replace(state, num_without_progress=state.num_without_progress + 1)
+
+
+def num_total_losses(state: JobState, next_step: int) -> int:
+    """Return `Durable.num_total_losses` for a plan that continues from this step."""
+    assert state.plan is not None
+    if next_step > state.plan.resume_point.step or has_new_step(state):
+        return 0
+    # The resume point does not show how far the checkpoints of a framework have come.
+    return state.num_total_losses + (_may_be_ahead(state) and not state.has_own_checkpoints)
 
 
 def _may_be_ahead(state: JobState) -> bool:

@@ -52,7 +52,7 @@ from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, s
 from resilient.protocol.resume_point import lost_shards, lost_text
 from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import hand_overs
+from resilient_run.decisions.faults import hand_overs, progress
 from resilient_run.decisions.faults.policy import (
     is_too_full_to_recover,
     root_cause,
@@ -689,6 +689,12 @@ def _next_plan(
     """Return the plan. The address of its store is a part of it, so the store must be open."""
     last, resume_point = state.plan, found.resume_point
     assert last is not None and resume_point is not None
+    if progress.num_total_losses(state, resume_point.step) >= progress.MAX_TOTAL_LOSSES:
+        return Ending(
+            Outcome.UNRECOVERABLE,
+            f"all nodes were lost {progress.MAX_TOTAL_LOSSES} times, and the job is still at step "
+            f"{resume_point.step}. Give the nodes more memory, or lower --checkpoint-every",
+        )
     generation = last.generation + (state.phase is not Phase.FORMING)
     store = state.stores.get(generation)
     if store is None and now_s < by_s:
@@ -822,6 +828,7 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         recovery=RecoveryState(),
         outage=back_off.with_time(state, draft.now_s),
         new_ranks=_new_ranks(state.plan, plan),
+        num_total_losses=progress.num_total_losses(state, point.step),
     )
     draft.enter(Phase.RESTORING)
     hand_overs.dismiss_excluded(draft)
