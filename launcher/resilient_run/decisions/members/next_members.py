@@ -10,6 +10,8 @@ import dataclasses
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from resilient.protocol.model import Group, ResumePoint
 from resilient.protocol.ranks import bit, has, union
 from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
@@ -22,7 +24,7 @@ from resilient_run.decisions.members.membership import (
     memory_checkpoints_for,
 )
 from resilient_run.decisions.members.placement import held_by_all, why_no_mesh
-from resilient_run.decisions.members.standby import Standby, slots_of
+from resilient_run.decisions.members.standby import Standby, slots_of, usable_nodes
 from resilient_run.decisions.state import JobState
 
 
@@ -47,12 +49,30 @@ def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ())
 
 def best_members(state: JobState, *, give_up_waiting: bool = False) -> Membership:
     """Return the result of `choose_members`. The nodes with the newest step get ranks, unless they
-    have too few slots. Then they are donors. Late ones get new workers in either case."""
+    have too few slots. Then they are donors. Late ones get new workers in either case.
+
+    If the job would lack ranks, larger standby nodes take the places of smaller nodes.
+    """
     chosen = choose_members(state, give_up_waiting=give_up_waiting)
     if chosen.source_nodes and too_few(state, chosen, chosen.coming):
         others = choose_members(state, give_up_waiting=give_up_waiting, adds_sources=False)
-        return dataclasses.replace(others, late_sources=chosen.late_sources)
+        chosen = dataclasses.replace(others, late_sources=chosen.late_sources)
+    if len(set(state.nodes.values())) > 1 and too_few(state, chosen, chosen.coming):
+        largest = _with_largest_nodes(state)
+        others = choose_members(largest, give_up_waiting=give_up_waiting, adds_sources=False)
+        if not too_few(state, others, others.coming):
+            return dataclasses.replace(others, late_sources=chosen.late_sources)
     return chosen
+
+
+def _with_largest_nodes(state: JobState) -> JobState:
+    """Return a state in which only the nodes with the most slots may have ranks."""
+    training = state.plan.nodes if state.plan else ()
+    nodes = sorted(
+        usable_nodes(state),
+        key=lambda node: (-len([*slots_of(state, node)]), node not in training, node),
+    )
+    return replace(state, leaving_nodes=state.leaving_nodes.union(nodes[state.config.max_nodes :]))
 
 
 class Found(NamedTuple):
