@@ -19,6 +19,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import (
     INSIDE,
     ErrorInfo,
+    FaultKind,
     Finding,
     Phase,
     Plan,
@@ -98,8 +99,9 @@ class Checks:
         # By term and generation: the copies of which the leader had heard when it made the plan.
         self._heard: dict[tuple[int, int], dict[Worker, list[SimulatedCopy]]] = {}
         self._killed_unheard: set[Worker] = set()  # ranks that had not reported by their limit
-        # Since the last step: the plans with a donor on each node, and the nodes with late readers.
-        self._hand_overs: Counter[str] = Counter()
+        # Since the last step: the donors and the faults of each generation that has not got its
+        # state, and the nodes with late readers.
+        self._hand_overs: dict[int, tuple[set[str], set[FaultKind]]] = {}
         self._late_readers: set[str] = set()
         self.is_ending = False
         self.disk_at_end: int | None = None
@@ -146,7 +148,6 @@ class Checks:
         self.cluster.arenas.check_plan(plan, before)
         base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
-        self._hand_overs.update({worker.node for worker, _ in plan.donors})
         self.cluster.updates.check_plan(plan, base)
         self.plans[generation] = plan
         self.bases[generation] = base
@@ -346,8 +347,17 @@ class Checks:
         return agent.name not in self.machine_checks.cut_nodes and not self._has_failed(agent.name)
 
     def _has_failed(self, name: str) -> bool:
-        """Return whether the job has tried in vain to get the state of this node."""
-        return self._hand_overs[name] >= 2 or name in self._late_readers
+        """Return whether the ranks have waited in vain for the state of this node."""
+        ends = [kinds for donors, kinds in self._hand_overs.values() if name in donors]
+        return sum(map(_have_waited, ends)) >= 2 or name in self._late_readers
+
+    def _note_hand_over(self, before: JobState, decision: Decision) -> None:
+        plan = before.plan
+        if plan is None or not plan.donors or before.generation.is_restored:
+            return
+        if before.phase in (Phase.RESTORING, Phase.STOPPING):
+            kinds = {fault.kind for fault in (*before.recovery.faults, *decision.faults)}
+            self._hand_overs[plan.generation] = {worker.node for worker, _ in plan.donors}, kinds
 
     def _is_settled(self, process: Process) -> bool:
         """Return whether the leader has had plenty of time to hear of this process."""
@@ -372,6 +382,8 @@ class Checks:
         before, self._states[term] = self._states.get(term), decision.state
         if decision.state.outcome is not None and (before is None or before.outcome is None):
             self.outcome_checks.on_outcome(term)
+        if before is not None:
+            self._note_hand_over(before, decision)
         for effect in decision.effects if before else ():
             assert before is not None
             if isinstance(effect, ev.PublishPlan):
@@ -634,3 +646,9 @@ class Checks:
 
 def _as_ended(label: StateCopy) -> StateCopy:
     return replace(label, source="live") if label.source == "prepared" else label
+
+
+def _have_waited(kinds: set[FaultKind]) -> bool:
+    """Return whether a donor that does not send could have caused these faults."""
+    has_hung = FaultKind.HUNG in kinds and not kinds & {FaultKind.DIED, FaultKind.NODE_LOST}
+    return has_hung or kinds == {FaultKind.COLLECTIVE}
