@@ -45,7 +45,6 @@ from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.monitors import Monitors
 from resilient.loop.result import Result
 from resilient.loop.steps import Steps
-from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
@@ -705,8 +704,8 @@ class TrainCall:
             self._stop_now()
 
     def _stop_now(self) -> None:
-        self.steps.votes.wait_for_cast()  # the abort follows at once
-        self.context.client.send(ev.DrainRequested(0))
+        if not self.steps.request_stop():
+            return
         self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         self.steps.check()
         sys.exit(os.EX_TEMPFAIL)  # there is no agent

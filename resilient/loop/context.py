@@ -43,6 +43,7 @@ class AgentConnection(Protocol):
     may_persist: bool
     has_stop_notice: bool
     paused_generation: int
+    has_agent: bool
     is_interruptible: bool
 
     def send(self, message: wire.Message) -> None: ...
@@ -62,6 +63,7 @@ class NoAgent:
         self.may_persist = True
         self.has_stop_notice = self.is_interruptible = False
         self.paused_generation = -1
+        self.has_agent = False
 
     def send(self, message: wire.Message) -> None:
         pass

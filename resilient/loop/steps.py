@@ -56,6 +56,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -387,7 +388,8 @@ class Steps:
                 hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
                 self._hooks.append(hook)
         self._context.client.call_at_abort(self._leave_step_early)
-        if not self.votes.in_each_step and self._generation_context.world_size > 1:
+        self._pause_step.note_committed(step)
+        if self._device.type == "cpu" and self._generation_context.world_size > 1:
             self._context.client.call_at_pause(self._pause_step.hear)
         self._report_restored()
 
@@ -629,6 +631,28 @@ class Steps:
             self.votes.wait_for_all(VotePlace.OPTIMIZER)
         return True
 
+    def request_stop(self) -> bool:
+        """Ask for the end of the job between two steps, so that no rank loses its commit.
+
+        On GPUs, the votes show that all ranks have committed. On CPUs, another shard may still be
+        between its optimizer and its commit, so the ranks count their commits in a pause.
+
+        Returns:
+            Whether an abort follows. False: other shards are ahead, and this rank must catch up.
+        """
+        context = self._context
+        has_shards = self.is_protected and self._protected.live.placement.num_shards > 1
+        pauses = has_shards and self._device.type == "cpu" and context.client.has_agent
+        pauses = pauses and dist.is_initialized()
+        self.votes.wait_for_cast()
+        context.client.send(ev.DrainRequested(0, needs_pause=pauses))
+        if pauses:
+            if context.step < self._pause_step.wait_agreed(self.check):
+                return False
+            self._pause_step.wait_committed(context.step, self.check)
+            self._pause()
+        return True
+
     def _pause(self) -> None:
         """Abort the generation, as soon as no other rank needs this one for its commit."""
         self.votes.wait_for_cast()
@@ -803,6 +827,7 @@ class Steps:
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1
         context.page.commit(step)
+        self._pause_step.note_committed(step)
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
         report_step = self._generation_context.resume_point.report_step

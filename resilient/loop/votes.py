@@ -33,6 +33,7 @@ from resilient.torch_private.process_groups import backend_of
 
 _PAUSE_KEY = "resilient/pause"
 _PAUSE_POLL_S = 0.01
+_MAX_POLLS_PER_S = 10_000  # of all ranks together
 
 
 class VotePlace(enum.IntEnum):
@@ -224,12 +225,14 @@ class PauseStep:
     The ranks do not hear of a pause at the same moment. One of them may have begun to change its
     shard, and may need the others for this, as with ZeRO. So each rank names the first step that it
     can still leave out, and the highest one counts. A healthy step sends no message for this.
+
+    From then on, the ranks also count their commits, for which `job.stop()` waits.
     """
 
     def __init__(self, generation: int, world_size: int) -> None:
         self._generation, self._world_size = generation, world_size
         self._lock = threading.Lock()
-        self._first_open = 0
+        self._first_open = self._committed = 0
         self._has_heard = False
 
     def hear(self, generation: int) -> None:
@@ -237,11 +240,26 @@ class PauseStep:
         with self._lock:
             if generation == self._generation and not self._has_heard:
                 self._has_heard = True
-                threading.Thread(target=self._name_step, daemon=True).start()
+                _write_in_thread(self._name_step, self._first_open)
+                _write_in_thread(self._count_commit, self._committed)
 
-    def _name_step(self) -> None:
-        with suppress(RuntimeError, ValueError):  # the generation or its store has ended
-            group_of(None).get_group_store().append(_PAUSE_KEY, f"{self._first_open} ")
+    def note_committed(self, step: int) -> None:
+        """Note that this rank has the state of this step. This never blocks."""
+        with self._lock:
+            self._committed = step
+            if self._has_heard:
+                _write_in_thread(self._count_commit, step)
+
+    def _name_step(self, store: Any, step: int) -> None:
+        """Add this step to the list. Only the last rank reads the list, and publishes the result."""
+        store.append(f"{_PAUSE_KEY}/steps", f"{step} ")
+        if store.add(f"{_PAUSE_KEY}/named", 1) == self._world_size:
+            steps = store.get(f"{_PAUSE_KEY}/steps").split()
+            store.set(f"{_PAUSE_KEY}/agreed", str(max(map(int, steps))))
+
+    def _count_commit(self, store: Any, step: int) -> None:
+        if store.add(f"{_PAUSE_KEY}/commits/{step}", 1) == self._world_size:
+            store.set(f"{_PAUSE_KEY}/committed/{step}", "1")
 
     def try_pass(self, step: int) -> bool:
         """Return whether the optimizer may make this step, because no pause is known."""
@@ -250,16 +268,34 @@ class PauseStep:
                 self._first_open = step + 1
             return not self._has_heard
 
-    @waits.reported
     def wait_agreed(self, check: Callable[[], None]) -> int:
         """Return the highest step of all ranks, or 0 if the store is gone."""
+        return self._wait_for(f"{_PAUSE_KEY}/agreed", check)
+
+    def wait_committed(self, step: int, check: Callable[[], None]) -> None:
+        """Wait until all ranks have committed this step, or until the store is gone."""
+        self._wait_for(f"{_PAUSE_KEY}/committed/{step}", check)
+
+    @waits.reported
+    def _wait_for(self, key: str, check: Callable[[], None]) -> int:
         store = group_of(None).get_group_store()
         while True:
             check()
             try:
-                steps = store.get(_PAUSE_KEY).split() if store.check([_PAUSE_KEY]) else []
+                if store.check([key]):
+                    return int(store.get(key))
             except RuntimeError:
                 return 0
-            if len(steps) == self._world_size:
-                return max(map(int, steps))
-            time.sleep(_PAUSE_POLL_S)
+            time.sleep(max(_PAUSE_POLL_S, self._world_size / _MAX_POLLS_PER_S))
+
+
+def _write_in_thread(write: Callable[[Any, int], None], step: int) -> None:
+    """Call this function with the store of the generation, and with this step."""
+
+    def run(store: Any) -> None:
+        with suppress(RuntimeError):  # the store has ended
+            write(store, step)
+
+    with suppress(RuntimeError, ValueError):  # the generation has ended
+        store = group_of(None).get_group_store()
+        threading.Thread(target=run, args=(store,), daemon=True).start()

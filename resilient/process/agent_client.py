@@ -112,6 +112,7 @@ class AgentClient:
         self.may_persist = True
         self.has_stop_notice = False
         self.paused_generation = -1
+        self.has_agent = True
         self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = False

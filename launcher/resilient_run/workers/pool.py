@@ -732,7 +732,8 @@ class WorkerPool:
             # reached a train function. It then takes the SIGTERM of this agent for a request to
             # stop the job.
             case ev.DrainRequested() if not process.must_end:
-                self._see(ev.DrainRequested(message.signum))  # a worker cannot force the end
+                # A worker cannot force the end.
+                self._see(ev.DrainRequested(message.signum, needs_pause=message.needs_pause))
             case wire.HandlesStop():
                 self._feed(nm.ScriptHandles(message.signums))
             case wire.TrainsOn() if message != self._trains_on:

@@ -551,7 +551,7 @@ def _seen(state: NodeState, event: nm.Seen, now_s: float) -> _Result:
     """Note what a worker or the machine has done, and report it to the leader."""
     seen = event.event
     if isinstance(seen, ev.DrainRequested):
-        return _asked_by_worker(state, seen.signum, now_s)
+        return _asked_by_worker(state, seen, now_s)
     state = _note_steps(state.with_inventory(workers=_note(state.inventory.workers, seen)), seen)
     if state.stop.notice is not None and _has_reacted(state, seen):
         # This request comes before the report, or else the job would end as done or as failed.
@@ -752,10 +752,10 @@ def _signalled(state: NodeState, event: nm.Signalled, now_s: float) -> _Result:
     return state, [limit, *effects], reason
 
 
-def _asked_by_worker(state: NodeState, signum: int, now_s: float) -> _Result:
+def _asked_by_worker(state: NodeState, seen: ev.DrainRequested, now_s: float) -> _Result:
     """Handle a signal that a worker has got, or `job.stop()`, which stops the whole job."""
-    asked = StopRequest(now_s, signum, stop_reason(signum))
-    node = state.config.node if signum else ""
+    asked = StopRequest(now_s, seen.signum, stop_reason(seen.signum), needs_pause=seen.needs_pause)
+    node = state.config.node if seen.signum else ""
     return _notify_script(state, asked) or (_request_stop(state, asked, node), [], "")
 
 
@@ -765,7 +765,9 @@ def _request_stop(
     """Ask the leader to let this node go. With node="", the whole job stops. It also stops with
     the node that serves its rendezvous, because it could write no checkpoint later on."""
     node = "" if state.arrival.serves else node
-    request = ev.DrainRequested(asked.signum, at_once, node, asked.spent_s, asked.evidence)
+    request = ev.DrainRequested(
+        asked.signum, at_once, node, asked.spent_s, asked.evidence, asked.needs_pause
+    )
     return _enqueue(state.with_stop(asked=state.stop.asked or asked, notice=None), request)
 
 

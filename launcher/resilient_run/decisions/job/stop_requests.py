@@ -42,7 +42,8 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
     """Decide whether one node leaves, or the whole job stops."""
     state, node = draft.state, event.node
     asked = state.drain_requested_nodes | {node}
-    drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
+    by_s = draft.now_s + state.config.grace_s - event.spent_s
+    drain = Drain(event.signum, draft.now_s, by_s, bool(event.signum) or event.needs_pause)
     if node in state.release_requests:  # after a signal, the node cannot stay
         draft.set(release_requests=without(state.release_requests, [node]))
     if node in state.nodes:

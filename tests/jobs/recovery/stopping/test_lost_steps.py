@@ -43,6 +43,10 @@ def test_a_stop_completes_the_step_that_one_shard_has_begun(start):
     assert_stops(start, "unheard", 4, expected=5)
 
 
+def test_a_stop_by_the_script_waits_for_the_commit_of_each_shard(start):
+    assert_stops(start, "script", 4, expected=5)
+
+
 @pytest.mark.slow
 def test_a_stop_at_each_place_of_a_step_loses_nothing(start, unbroken):
     assert_stops(start, "batch", 4, expected=4)

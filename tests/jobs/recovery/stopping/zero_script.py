@@ -2,7 +2,7 @@
 
 `--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait
 there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 in
-its optimizer.
+its optimizer. With "script", rank 0 calls `job.stop()`, and rank 1 is late for its commit.
 """
 
 from __future__ import annotations
@@ -54,6 +54,14 @@ def reach(job: resilient.Job, *places: str) -> None:
     wait_for_both("heard")
 
 
+def stop_before_other_commit(job: resilient.Job) -> None:
+    if job.rank == 0:
+        job.stop()
+    else:
+        wait_at_gate(lambda: must_leave(job))
+        job.log(loss=0.0)  # it notices an abort
+
+
 def kill_parent(*_: object, **__: object) -> None:
     """Kill the zygote, with which all workers die."""
     if os.environ["RANK"] == "0":
@@ -83,6 +91,8 @@ def main(job: resilient.Job) -> None:
             optimizer.step()
             reach(job, "after-step")
             dist.barrier()
+            if (ARGS.stop, ARGS.step) == ("script", job.step):
+                stop_before_other_commit(job)
             optimizer.zero_grad()
             if ARGS.stop == "section":
                 with job.section("evaluation"):
