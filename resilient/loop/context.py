@@ -36,7 +36,8 @@ class AgentConnection(Protocol):
 
     Attributes:
         may_persist: whether checkpoints may be written now.
-        has_stop_notice, paused_generation, is_interruptible: see `AgentClient`.
+        has_stop_notice, paused_generation, pauses_after_commit, is_interruptible: see
+            `AgentClient`.
     """
 
     page: Page
@@ -44,6 +45,7 @@ class AgentConnection(Protocol):
     has_stop_notice: bool
     paused_generation: int
     has_agent: bool
+    pauses_after_commit: bool
     is_interruptible: bool
 
     def send(self, message: wire.Message) -> None: ...
@@ -63,7 +65,7 @@ class NoAgent:
         self.may_persist = True
         self.has_stop_notice = self.is_interruptible = False
         self.paused_generation = -1
-        self.has_agent = False
+        self.has_agent = self.pauses_after_commit = False
 
     def send(self, message: wire.Message) -> None:
         pass

@@ -41,6 +41,7 @@ A *pause* is an abort that loses no step. A rank carries it out just before its 
 the gradients of all ranks then, so all have committed the step before. Its own state is still
 unchanged, and no other shard can change without its vote. Shards that do not vote agree on the
 step first (`PauseStep`). With DiLoCo or without an optimizer, the rank pauses after its commit.
+Such a rank aborts at once if its device has failed a health check, because the step may be wrong.
 
 With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
 
@@ -388,6 +389,7 @@ class Steps:
                 hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
                 self._hooks.append(hook)
         self._context.client.call_at_abort(self._leave_step_early)
+        self._context.client.pauses_after_commit = not self.optimizers or self.rounds is not None
         self._pause_step.note_committed(step)
         if self._device.type == "cpu" and self._generation_context.world_size > 1:
             self._context.client.call_at_pause(self._pause_step.hear)

@@ -81,6 +81,7 @@ class AgentClient:
         may_persist: the agent allows checkpoints now.
         has_stop_notice: the node was asked to stop, and waits for the script.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
+        pauses_after_commit: a pause would first complete the step, so an unfit rank aborts instead.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
@@ -112,7 +113,7 @@ class AgentClient:
         self.may_persist = True
         self.has_stop_notice = False
         self.paused_generation = -1
-        self.has_agent = True
+        self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = False
@@ -423,6 +424,8 @@ class AgentClient:
             self.abort(message.generation)
             return
         if isinstance(message, wire.Pause):
+            if message.is_unfit and self.pauses_after_commit:
+                self.abort(message.generation)
             self.paused_generation = message.generation
             self._at_pause(message.generation)
             return

@@ -175,9 +175,14 @@ class Abort(Message, frozen=True):
 
 
 class Pause(Message, frozen=True):
-    """Abort this generation at the next point at which this loses no step."""
+    """Abort this generation at the next point at which this loses no step.
+
+    Attributes:
+        is_unfit: the device has failed a health check, so the rank must begin no further update.
+    """
 
     generation: int
+    is_unfit: bool = False
 
 
 class LeaveRandom(Message, frozen=True):

@@ -535,8 +535,10 @@ class WorkerPool:
         return probe.stopped_among(workers, self.processes)
 
     def _pause_generation(self, effect: ev.PauseGeneration) -> None:
+        members = self._local_members(self.plan) if self.plan else []
+        unfit = {member.worker for member in members if member.slot.local_rank in self._unfit_gpus}
         for worker in effect.workers:
-            self._send(worker, wire.Pause(effect.generation))
+            self._send(worker, wire.Pause(effect.generation, worker in unfit))
 
     def _abort_generation(self, effect: ev.AbortGeneration) -> None:
         self._abort(effect.generation, effect.workers, effect.reason)

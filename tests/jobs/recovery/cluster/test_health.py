@@ -230,3 +230,32 @@ def test_a_node_that_is_not_fit_waits_beside_the_others_until_it_is_clean(
     probes[1].say()
     nodes.wait_world(2)
     nodes.assert_ends_like(unbroken)
+
+
+WITHOUT_OPTIMIZER = """
+import resilient
+from tests.support.waiting import must_leave, wait_at_gate
+
+@resilient.train
+def main(job):
+    job.protect(state=resilient.State(value=0))
+    if job.generation == 0:
+        job.commit()
+        wait_at_gate(lambda: must_leave(job))
+        if job.rank == 1:
+            print("aborted:", job._call.context.client.is_aborted(0))
+            job.commit()
+        wait_at_gate(lambda: job._call.context.client.is_aborted(0))
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_an_unfit_rank_does_not_train_on_to_a_pause_after_its_commit(launcher, probe):
+    launcher.script(WITHOUT_OPTIMIZER)
+    options = "--nproc-per-node=2", "--min-world-size=1", "--shutdown-timeout=3600", *probe.options
+    job = launcher("--standalone", *options, "script.py")
+    wait_until(lambda: job.events("WorkerStepped"), "it trains", lambda: job.stderr)
+    probe.say(("exclude", 1))
+    assert job.wait() == 0 and "aborted: True" in job.stdout, job.stderr
