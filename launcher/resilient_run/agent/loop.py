@@ -40,6 +40,7 @@ from resilient_run.agent.control import ControlSocket, DrainCommand, DrainReques
 from resilient_run.agent.health import Health
 from resilient_run.agent.leading import Leading
 from resilient_run.agent.machine_records import MachineRecords
+from resilient_run.agent.new_zygote import keep_starting
 from resilient_run.agent.node_test import NodeTests
 from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent.stores import Stores
@@ -199,6 +200,7 @@ class Agent:
         self._advancing = False
         self._was_tested_as_standby = False  # in the newest node test, while other nodes trained
         self._wake: asyncio.TimerHandle | None = None
+        self._zygote_by_s = 0.0  # when the agent stops trying to replace a lost zygote
         self._import_watch: asyncio.Task[None] | None = None
         self._logged: set[str] = set()
         self._expects_train_function = _expects_train_function(options)
@@ -431,12 +433,26 @@ class Agent:
         self.pool.kill_without_zygote()
         if self._import_watch is not None:
             self._import_watch.cancel()
-        if (is_warm := self.pool.replace_zygote()) is None:
+        if self.pool.is_warm is not None and self.pool.is_warm.done():
+            self._zygote_by_s = time.monotonic() + self.options.config.outage_timeout_s
+        if not self.pool.managed:  # the script has no state here
             self._give_up(reason)
             return
+        try:
+            theirs = self.zygote.reopen()
+        except OSError as error:
+            self._end_with(error)
+            return
         self.console.say(f"{reason}. A new one takes its place, and the node keeps its memory")
-        init_reaper.reap_if_first(self.loop, self.zygote.pid)
-        self._watch_imports(is_warm)
+
+        async def start() -> None:
+            how = await keep_starting(self.zygote, theirs, self.options, self._zygote_by_s)
+            self.pool.kill_without_zygote()
+            self._give_up(f"{reason}, and --outage-timeout is over. The last new one {how}")
+
+        task = self._import_watch = self.loop.create_task(start())
+        task.add_done_callback(lambda _: theirs.close())  # so the socket shows the next loss
+        self.pool.expect_zygote().add_done_callback(lambda _: task.cancel())
 
     def _give_up(self, reason: str) -> None:
         """End this node before all events and effects that wait, and record the end of its workers

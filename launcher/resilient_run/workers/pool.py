@@ -69,8 +69,6 @@ IMPORT_DELAY_S = 1.0
 """Seconds from the first step until the zygote imports the modules of the script. The imports take
 processor time."""
 ZYGOTE_TIMEOUT_S = 10.0  # If the zygote needs longer to fork or reap a worker, it counts as lost.
-MAX_NEW_ZYGOTES = 2
-"""The agent replaces so many zygotes without a step in between."""
 SWEEP_DELAY_S = 1.0
 """Seconds from the end of a worker until its temporary files are removed."""
 FAILURES_TO_NAME = 5
@@ -163,7 +161,6 @@ class WorkerPool:
         self.rehearsals = Rehearsals(options, say)
         self._stepped_generation = self._aborted_generation = -1
         self._has_zygote = True
-        self._num_new_zygotes = 0  # since the last step
         self._dying: set[Worker] = set()  # their parent is dead, so nobody reports their end
         self._is_closed = False
         self._all_gone: asyncio.Future[None] | None = None
@@ -236,21 +233,9 @@ class WorkerPool:
         while self._zygote_timers:
             self._zygote_timers.popitem()[1].cancel()
 
-    def replace_zygote(self) -> asyncio.Future[None] | None:
-        """Start a new zygote after `kill_without_zygote`, so that the node keeps its memory.
-
-        Returns:
-            The same as `open`. None: the script has no state here, or zygotes do not last.
-        """
-        if not self.managed or self._num_new_zygotes >= MAX_NEW_ZYGOTES:
-            return None
-        try:
-            self.zygote.start_again(self.options.launch)
-        except OSError as error:
-            self._say(f"no new zygote can be started: {error}")
-            return None
+    def expect_zygote(self) -> asyncio.Future[None]:
+        """Go on after `ZygoteChannel.reopen`. The result is the same as that of `open`."""
         self._has_zygote = True
-        self._num_new_zygotes += 1
         self.zygote.send(zg.AlwaysKillGroup())
         self._note_dying(self.processes)
         return self._watch_zygote()
@@ -602,7 +587,7 @@ class WorkerPool:
 
     def _on_imports_done(self, reply: zg.ImportsDone) -> None:
         if reply.error and self.managed:
-            self._say(reply.error)  # this zygote ends, and is lost like the one before
+            self._say(reply.error)  # this zygote ends, and the agent starts the next one
         elif reply.error:
             self._fail(ConfigError(reply.error))
         elif self.is_warm is not None and not self.is_warm.done():
@@ -726,7 +711,7 @@ class WorkerPool:
                 self._see(message)
             case ev.WorkerStepped():
                 self._see(message)
-                self._stepped_generation, self._num_new_zygotes = message.generation, 0
+                self._stepped_generation = message.generation
                 self._let_spares_rehearse()
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
                 self._on_left(message)

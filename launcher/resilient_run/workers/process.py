@@ -170,18 +170,23 @@ class ZygoteChannel:
         channel.setblocking(False)
         self._started: list[subprocess.Popen[bytes]] = []  # a freed one could reap its process
 
-    def start_again(self, launch: zg.Launch) -> None:
-        """Continue with a new zygote, after the old one was killed.
+    def reopen(self) -> socket.socket:
+        """Continue with a new socket, after the zygote was killed. Return its other end."""
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours.setblocking(False)
+        self.socket.close()
+        self.socket = ours
+        return theirs
+
+    def start_again(self, launch: zg.Launch, theirs: socket.socket) -> None:
+        """Start a zygote at the result of `reopen`, after the last one was killed.
 
         Raises:
             OSError: no process can be started. Nothing has changed then.
         """
-        process, channel = zg.start_again(launch)
-        self._started.append(process)
+        self._started.append(zg.start_again(launch, theirs))
         in_thread(os.waitpid, self.pid, 0)  # a driver may delay its end
-        self.socket.close()
-        self.pid, self.socket = process.pid, channel
-        channel.setblocking(False)
+        self.pid = self._started[-1].pid
 
     def fork(
         self,

@@ -301,17 +301,15 @@ def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
     return _run(theirs, launch, agent_pid, is_first=True)
 
 
-def start_again(launch: Launch) -> tuple[subprocess.Popen[bytes], socket.socket]:
+def start_again(launch: Launch, theirs: socket.socket) -> subprocess.Popen[bytes]:
     """Start a zygote in place of a lost one. Requests wait in the socket during its imports."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # such as -O
     values = str(theirs.fileno()), str(os.getpid()), msgspec.msgpack.encode(launch).hex()
     command = [sys.executable, *flags, "-c", _AGAIN_CODE, *values, *sys.path]
     # A signal to all processes must not end the zygote before it has begun to ignore signals.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _HANDLED_SIGNALS)
     try:
-        with ours, theirs:
-            return subprocess.Popen(command, pass_fds=[theirs.fileno()]), ours.dup()
+        return subprocess.Popen(command, pass_fds=[theirs.fileno()])
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 

@@ -236,7 +236,7 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
     launch: Launcher, num_spares: int
 ) -> None:
     """Each new interpreter ends at once."""
-    options = "--spares", num_spares, "--checkpoint-dir=ck"
+    options = "--spares", num_spares, "--checkpoint-dir=ck", "--outage-timeout=0.1"
     run = launch("--nproc-per-node", 2, *options, FAKE, env={"PYTHONHASHSEED": "wrong"})
     wait_started(run, 0, 2)
     wait_step(run, 10)
@@ -244,7 +244,7 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
         wait_spare(run)
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
-    assert run.stderr.count("A new one takes its place") == 2, run.stderr
+    assert "The last new one has ended in its imports" in run.stderr, run.stderr
     assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
     assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
 

@@ -110,7 +110,7 @@ def test_nothing_is_left_of_a_job_that_was_killed(
 ) -> None:
     launch.script(MANAGED)
     env = {"TMPDIR": str(temporary), "PYTHONHASHSEED": "wrong"}  # so that no new zygote starts
-    run = launch("--nproc-per-node", 2, "script.py", env=env)
+    run = launch("--nproc-per-node", 2, "--outage-timeout=0.1", "script.py", env=env)
     wait_data_workers(run, temporary, 2)
     pids = launch.left()
     os.kill(run.pid if victim == "agent" else children_of(run.pid)[0], signal.SIGKILL)

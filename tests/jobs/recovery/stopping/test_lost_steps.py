@@ -5,6 +5,7 @@ Equal bits at the end would hide a loss, so these tests compare the steps.
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -13,16 +14,23 @@ from tests.jobs.recovery.harness import Launch, Run, assert_same_state
 
 pytestmark = pytest.mark.cpu_only
 SCRIPT = Path(__file__).with_name("zero_script.py")
+FAILING_IMPORTS = """
+import os, pathlib, sys
+if "run_again" in str(sys.orig_argv):
+    for path in pathlib.Path(__file__).parent.glob("failure-*"):
+        path.unlink()
+        os._exit(1)
+"""
 
 
 @pytest.fixture
 def start(launch, tmp_path):
     """Return a function that starts the script with the checkpoint directory of this test."""
 
-    def start(arguments: str, *options: str) -> Launch:
+    def start(arguments: str, *options: str, env: dict[str, str] | None = None) -> Launch:
         disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=1000"
         options = (*disk, "--memory-checkpoint-every=10", *options)
-        job = launch(*options, script=SCRIPT, arguments=tuple(arguments.split()), num_ranks=2)
+        job = launch(*options, script=SCRIPT, arguments=tuple(arguments.split()), num_ranks=2, env=env)
         (job.out / "agent").symlink_to(str(job.process.pid))
         return job
 
@@ -65,9 +73,16 @@ def test_a_stop_whose_time_runs_out_says_how_many_steps_it_loses(start):
 
 
 @pytest.mark.slow
-def test_the_zygote_dies_in_a_step_and_in_the_last_write(start, unbroken):
-    job = start("--kill-parent=17 --stop=batch --step=25", "--shutdown-timeout=3600")
+def test_the_zygote_dies_in_a_step_and_in_the_last_write(start, unbroken, tmp_path):
+    """The first three new zygotes meet an outage."""
+    (site := tmp_path / "site").mkdir()
+    (site / "sitecustomize.py").write_text(FAILING_IMPORTS)
+    for number in range(3):
+        (site / f"failure-{number}").touch()
+    env = {"PYTHONPATH": os.pathsep.join(map(str, (site, SCRIPT.parents[4])))}
+    job = start("--kill-parent=17 --stop=batch --step=25", "--shutdown-timeout=3600", env=env)
     run = job.wait()
+    assert not list(site.glob("failure-*")), run.text()
     assert run.code == 75 and run.stderr.count("A new one takes its place") == 2, run.text()
     assert [plan.resume_point.step for plan in run.plans()] == [0, 17], run.text()
     assert step_on_disk(run) == 25, run.text()
