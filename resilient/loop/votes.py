@@ -251,7 +251,7 @@ class PauseStep:
                 _write_in_thread(self._count_commit, step)
 
     def _name_step(self, store: Any, step: int) -> None:
-        """Add this step to the list. Only the last rank reads the list, and publishes the result."""
+        """Add this step to the list. Only the last rank reads it, and publishes the result."""
         store.append(f"{_PAUSE_KEY}/steps", f"{step} ")
         if store.add(f"{_PAUSE_KEY}/named", 1) == self._world_size:
             steps = store.get(f"{_PAUSE_KEY}/steps").split()

@@ -15,8 +15,8 @@ import time
 
 from resilient_run.agent import init_reaper
 from resilient_run.options import Options
-from resilient_run.workers.process import ZygoteChannel
 from resilient_run.waits import wait_until_stuck
+from resilient_run.workers.process import ZygoteChannel
 
 FIRST_DELAY_S, MAX_DELAY_S = 1.0, 30.0
 

@@ -178,7 +178,7 @@ class DiskChecks:
         return None
 
     def _untold_loss(self, state: JobState, on_disk: int) -> tuple[str, str] | None:
-        """Complain if the disk lacks a reported step of the last generation, and the job hides it."""
+        """Complain if the job hides that the disk lacks a reported step of the last generation."""
         assert state.ending is not None
         num_lost = state.generation.step - on_disk
         is_given_up = state.has_anomaly or state.doubts_disk

@@ -282,11 +282,15 @@ def test_the_loss_of_all_nodes_ends_only_a_job_that_does_not_advance(
     checkpoint_every: int, num_plans: int
 ) -> None:
     scenario = Scenario()
-    for line in ("config persists=yes max_nodes=2 num_spares=0", "cluster 1 1", "stepped w0 step=1"):
+    for line in (
+        "config persists=yes max_nodes=2 num_spares=0",
+        "cluster 1 1",
+        "stepped w0 step=1",
+    ):
         scenario.line(line)
     for number in range(1, 26):
         step, worker = 100 + 100 * ((number - 1) // checkpoint_every), f"w{number}"
-        for line in ("node-left n0", "node n0 1", f"ready {worker}"):
+        for line in (f"store {number}", "node-left n0", "node n0 1", f"ready {worker}"):
             scenario.line(line)
         scenario.line(f"persisted {worker} step={step}")
         if scenario.state.outcome is not None:

@@ -364,7 +364,8 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
         steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
         reached = _on_disk(state) + num_lost
         why = "the new code was still on probation"  # such steps do not count yet
-        if state.probation is None or (state.plan and state.plan.resume_point.step > _on_disk(state)):
+        assert state.plan is not None
+        if state.probation is None or state.plan.resume_point.step > _on_disk(state):
             outcome, why = Outcome.NOT_SAVED, f"no whole copy of step {reached} was left"
         reason += f"; {steps} lost, because {why}"
     close(draft, outcome, reason)

@@ -381,7 +381,7 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     options += ("--memory-checkpoint-every=3", "--arena=no")
     toy = f"drain:before:0:7 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
-    assert job.wait() == 75, job.stderr
+    assert job.wait() == (74 if steps == {6} else 75), job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
     assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
         job.stderr

@@ -256,8 +256,10 @@ class SignalledJob:
         self._story.append(f"step {self.num_reached}: {agent.directory.name}: {agent.status}")
         self._agents.remove(agent)
         allowed = self._codes.pop(agent.pid, set()) | self._other_codes
-        assert agent.status in allowed, f"an exit code that is not in {allowed}{self.seen()}"
-        if agent.status == 75 and self.etcd is None:
+        # A second fault can take a step from a stop. The step on disk is checked all the same.
+        code = 75 if agent.status == 74 and " lost, because" in agent.stderr else agent.status
+        assert code in allowed, f"an exit code that is not in {allowed}{self.seen()}"
+        if code == 75 and self.etcd is None:
             saved = max(steps_in(self.checkpoints), default=0)
             # A rank writes its line before the commit, so the newest step may not count.
             assert saved >= self.num_reached - 1, f"a stop has saved step {saved}{self.seen()}"

@@ -30,7 +30,9 @@ def start(launch, tmp_path):
     def start(arguments: str, *options: str, env: dict[str, str] | None = None) -> Launch:
         disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=1000"
         options = (*disk, "--memory-checkpoint-every=10", *options)
-        job = launch(*options, script=SCRIPT, arguments=tuple(arguments.split()), num_ranks=2, env=env)
+        job = launch(
+            *options, script=SCRIPT, arguments=tuple(arguments.split()), num_ranks=2, env=env
+        )
         (job.out / "agent").symlink_to(str(job.process.pid))
         return job
 

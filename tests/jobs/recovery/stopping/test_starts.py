@@ -273,7 +273,7 @@ def test_a_stop_writes_the_memory_checkpoint_if_the_ranks_die(launch, unbroken, 
     job.wait_until(lambda: job.process.events("DrainRequested"), "the agent is asked to stop")
     kill_at_once(job, 0, 1)
     run = job.wait()
-    assert run.code == 75 and len(steps := steps_in(directory)) == 1, run.text()
+    assert run.code == 74 and len(steps := steps_in(directory)) == 1, run.text()
     run = launch(*options, num_ranks=2).wait()
     assert run.code == 0 and run.plans()[0].resume_point.step == steps[0] > 0, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
