@@ -461,6 +461,9 @@ class Agent:
             return
         job = self.leading.job if self.leading is not None else None
         decided = (job.outcome, job.root_cause, job.phase is Phase.CLOSED) if job else ()
+        reports = (report.event for report in self.state.outbox.reports)
+        exits = (event for event in reports if isinstance(event, ev.WorkerExited))
+        unread = [event for event in exits if job and job.worker(event.worker)]
         self._decide(nm.Broke(reason, *decided))
         end = next(effect for effect in self._effects if isinstance(effect, nm.End))
         self._effects.clear()
@@ -468,7 +471,7 @@ class Agent:
         if self.leading is not None:
             if self.pool.plan is not None:  # otherwise `_tell_end` prints the reason
                 self.console.say(reason)
-            for exited in self.pool.ends(reason):
+            for exited in (*unread, *self.pool.ends(reason)):
                 self.leading.feed(leader.Local(exited))
             self.leading.stop()  # these decisions are only for the journal
             if end.outcome not in SUCCESSFUL:

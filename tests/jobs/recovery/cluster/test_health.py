@@ -241,6 +241,7 @@ def main(job):
     job.protect(state=resilient.State(value=0))
     if job.generation == 0:
         job.commit()
+        print("committed")
         wait_at_gate(lambda: must_leave(job))
         if job.rank == 1:
             print("aborted:", job._call.context.client.is_aborted(0))
@@ -256,6 +257,6 @@ def test_an_unfit_rank_does_not_train_on_to_a_pause_after_its_commit(launcher, p
     launcher.script(WITHOUT_OPTIMIZER)
     options = "--nproc-per-node=2", "--min-world-size=1", "--shutdown-timeout=3600", *probe.options
     job = launcher("--standalone", *options, "script.py")
-    wait_until(lambda: job.events("WorkerStepped"), "it trains", lambda: job.stderr)
+    wait_until(lambda: "committed" in job.stdout, "it trains", lambda: job.stderr)
     probe.say(("exclude", 1))
     assert job.wait() == 0 and "aborted: True" in job.stdout, job.stderr
