@@ -180,15 +180,7 @@ def train(
                         _exit_forked_child(error)
                     if not isinstance(error, SystemExit):
                         raise
-                    frames = traceback.extract_tb(error.__traceback__)
-                    advice = "Use `return` to end the function, or raise an exception"
-                    if failure.exit_code_of(error) and not call.is_on_probation:
-                        advice = "The job ends with this exit code"
-                    if frames and frames[-1].filename == argparse.__file__:
-                        advice = "Parse the arguments before you call the train function"
-                    raise ConfigError(
-                        f"the train function called sys.exit({error.code!r}). {advice}"
-                    ).with_traceback(error.__traceback__) from None
+                    raise _refusal_of_exit(error, call) from None
                 finally:
                     call.context.client.is_interruptible = False
             if os.getpid() != pid:
@@ -220,6 +212,18 @@ def train(
     if fn.__module__ == "__main__":
         atexit.register(_warn_if_not_called, fn, calls)
     return main
+
+
+def _refusal_of_exit(error: SystemExit, call: TrainCall) -> ConfigError:
+    """Return the error for a call of `sys.exit` in the train function."""
+    frames = traceback.extract_tb(error.__traceback__)
+    advice = "Use `return` to end the function, or raise an exception"
+    if failure.exit_code_of(error) and not call.is_on_probation:
+        advice = "The job ends with this exit code"
+    if frames and frames[-1].filename == argparse.__file__:
+        advice = "Parse the arguments before you call the train function"
+    refusal = ConfigError(f"the train function called sys.exit({error.code!r}). {advice}")
+    return refusal.with_traceback(error.__traceback__)
 
 
 def _exit_forked_child(error: BaseException) -> NoReturn:
