@@ -111,8 +111,11 @@ class Walk:
             self.tell(self.drain_s, ev.DrainRequested(15))
             if self.rng.random() < 0.3:
                 self.tell(self.drain_s + 10, ev.DrainRequested(15, force=True))
+        end_s = HURT_S + BOUND_S
         while not self.state.finished:
-            assert self.now_s < HURT_S + BOUND_S, f"not over: {self.state.phase} {self.state}"
+            if self.now_s <= HURT_S and (ending := self.state.ending) and ending.is_precaution:
+                end_s = max(end_s, ending.by_s + BOUND_S)  # this write may hang, too
+            assert self.now_s < end_s, f"not over: {self.state.phase} {self.state}"
             time_s, _, event = self.told[0] if self.told else (float("inf"), 0, None)
             if self.wake_s is not None and self.wake_s <= time_s:
                 self.now_s = max(self.now_s, self.wake_s)
