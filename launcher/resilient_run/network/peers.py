@@ -42,6 +42,8 @@ PING_S = 1.0
 """Seconds between two pings, and the time for an answer, unless the lease is long."""
 PINGS_PER_LEASE = 10
 DIAL_TIMEOUT_S = 1.0
+NUM_ROUND_TRIPS = 4
+"""A new connection needs at most so many round trips, for TCP, the handshake and the hellos."""
 REPORT_S = 0.05
 """Seconds in which the missed pings of all agents are collected for one report."""
 FORGET_S = 60.0
@@ -197,11 +199,13 @@ class _Peer:
 
     Attributes:
         silent_s: seconds without an answer.
+        counted_s: the time up to which the wait for an answer is counted in `silent_s`.
     """
 
     node: NodeArrived
     task: asyncio.Task[None] | None = None
     silent_s: float = 0.0
+    counted_s: float = 0.0
 
 
 class Peers:
@@ -254,10 +258,8 @@ class Peers:
         clock = asyncio.get_running_loop().time
         pause_s = FIRST_PAUSE_S
         while True:
-            began_s = clock()
-            timeout_s = max(DIAL_TIMEOUT_S, self._ping_s)
-            me, key = self._me(), self._key()
-            answer = await dial(peer.node.node, peer.node.address, me, key, timeout_s)
+            began_s = peer.counted_s = clock()
+            answer = await self._dial(peer)
             if isinstance(answer, Connection):
                 if self._is_newer_agent(answer.hello, peer.node):
                     answer.close()
@@ -282,7 +284,25 @@ class Peers:
                 # port may refuse connections only a moment later. Hence the first pause is short.
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, DIAL_TIMEOUT_S / 2)
-                self._on_silence(peer, clock() - began_s)
+                self._on_silence(peer)
+
+    async def _dial(self, peer: _Peer) -> Connection | type[Refused] | type[Unreachable]:
+        """Connect to an agent, which counts as silent meanwhile.
+
+        Each round trip gets the time of a ping. Otherwise an agent behind a slow link would never
+        be heard again after one late answer.
+        """
+        loop, trip_s = asyncio.get_running_loop(), max(DIAL_TIMEOUT_S, self._ping_s)
+        timers = [
+            loop.call_later(number * trip_s, self._on_silence, peer)
+            for number in range(1, NUM_ROUND_TRIPS)
+        ]
+        try:
+            node, timeout_s = peer.node, NUM_ROUND_TRIPS * trip_s
+            return await dial(node.node, node.address, self._me(), self._key(), timeout_s)
+        finally:
+            for timer in timers:
+                timer.cancel()
 
     def _is_newer_agent(self, hello: AgentHello, node: NodeArrived) -> bool:
         """Return whether a later agent of the same node has answered.
@@ -301,13 +321,13 @@ class Peers:
         """
         clock = asyncio.get_running_loop().time
         while True:
-            began_s = clock()
+            peer.counted_s = clock()
             if not connection.ping():
                 return
             try:
                 heard = await within(self._ping_s, connection.reader.read(64))
             except asyncio.TimeoutError:
-                self._on_silence(peer, clock() - began_s)
+                self._on_silence(peer)
                 return
             except OSError:
                 return
@@ -325,11 +345,13 @@ class Peers:
     def _on_answer(self, peer: _Peer) -> None:
         peer.silent_s = 0.0
 
-    def _on_silence(self, peer: _Peer, seconds: float) -> None:
+    def _on_silence(self, peer: _Peer) -> None:
+        loop = asyncio.get_running_loop()
         # If one attempt has taken much longer than its limit, this process itself was stopped.
-        peer.silent_s += min(seconds, 2 * self._ping_s)
+        peer.silent_s += min(loop.time() - peer.counted_s, 2 * self._ping_s)
+        peer.counted_s = loop.time()
         if self._next_report is None:
-            self._next_report = asyncio.get_running_loop().call_later(REPORT_S, self._report)
+            self._next_report = loop.call_later(REPORT_S, self._report)
 
     def _report(self) -> None:
         self._next_report = None

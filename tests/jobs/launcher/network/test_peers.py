@@ -147,6 +147,26 @@ def test_one_that_stands_still_is_silent_and_not_dead() -> None:
     asyncio.run(test())
 
 
+def test_an_agent_is_heard_whose_handshake_takes_longer_than_a_ping(monkeypatch) -> None:
+    accept, watcher = peers.accept_from_job, Watcher()
+
+    async def accept_late(*arguments):
+        num_before = len(watcher.silences)
+        await wait_until_async(lambda: len(watcher.silences) > num_before + 1, "missed pings")
+        return await accept(*arguments)
+
+    monkeypatch.setattr(peers, "accept_from_job", accept_late)
+
+    async def test() -> None:
+        listener = Listener(lambda: AgentHello("n1", 7), lambda: KEY)
+        watcher.peers.watch([NodeArrived("n1", 7, 1, await listener.start("127.0.0.1"))])
+        await watcher.connected()
+        watcher.peers.close()
+        listener.close()
+
+    asyncio.run(test())
+
+
 def test_a_connection_that_is_reset_is_no_death(no_pings: None) -> None:
     """As by a firewall between two agents that live."""
 
