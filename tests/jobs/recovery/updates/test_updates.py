@@ -132,7 +132,7 @@ def test_each_kind_of_mistake_is_taken_back_and_nobody_is_blamed(start):
         "raises": "rank 1 raised ZeroDivisionError: a mistake",
         "other shape": "ConfigError",
         "other mesh": "cannot change parallel=",
-        "fails in ranks": "raised SystemExit: 7",
+        "fails in ranks": r"has called sys.exit\(7\)",
         "skips": "each optimizer step was left out",
         "overflows": "each optimizer step was left out",
         "exits": r"sys.exit\(3\). Use `return`",
