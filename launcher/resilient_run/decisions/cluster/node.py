@@ -1094,7 +1094,8 @@ def _give_up_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Res
     lost = state.lease.ends_s is not None and _has_lost_lease(state, now_s)
     if not lost or _generation_inside(state) is not None:
         return None if state.waits_s is None else (replace(state, waits_s=None), [], "")
-    if state.waits_s is None:
+    # A machine that was suspended may hear of a lease only after its end, and must try again.
+    if state.waits_s is None or isinstance(event, nm.Registered):
         state = replace(state, waits_s=now_s)
     assert state.waits_s is not None
     if now_s < state.waits_s + state.config.give_up_s:
