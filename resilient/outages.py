@@ -49,7 +49,7 @@ _PRINTED = re.compile(r"^([A-Za-z_][\w.<>]*)(?:: (.*))?$", re.MULTILINE)
 
 
 class _Link(NamedTuple):
-    """One error of a chain. `number` is its errno, or its HTTP status."""
+    """An error in a chain. `number` is its errno, or its HTTP status."""
 
     kind: type
     message: str

@@ -1,4 +1,4 @@
-"""What a code version is, and the search for its files.
+"""Defines a code version, and searches for its files.
 
 A script may import a module after hours, so a version has all source files that the script *could*
 import from outside of the installed packages. The search for them is bounded, because a script may
@@ -195,7 +195,7 @@ def take(
 
 
 class _SourceSearch:
-    """One search. It visits packages first, and other folders in the order of their depth."""
+    """A search that visits packages first, and other folders in the order of their depth."""
 
     def __init__(self, folders: Folders) -> None:
         self.sources: dict[str, bytes] = {}

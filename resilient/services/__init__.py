@@ -1,1 +1,1 @@
-"""What a rank needs from outside the job. Begin to read at waiting.py."""
+"""Lets a rank use things outside the job. Begin to read at waiting.py."""
