@@ -817,11 +817,15 @@ class Close(Message, frozen=True):
 
 class Stop(Message, frozen=True):
     """Tell these workers that the job has failed or was asked to stop. The worker whose train
-    function raised raises this error again out of `main()`, and the others exit."""
+    function raised raises this error again out of `main()`, and the others exit.
+
+    signum: that of the request to stop, or None. It is for a later leader.
+    """
 
     workers: tuple[Worker, ...]
     outcome: Outcome
     reason: str
+    signum: int | None = None
 
 
 class Release(Message, frozen=True):

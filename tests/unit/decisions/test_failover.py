@@ -437,7 +437,7 @@ def test_nor_is_it_one_for_the_leader_that_saw_it_come_back() -> None:
             "close w0 w1@n1 (not saved)",
         ),
         (
-            ev.Stop((Worker("n0", 0),), Outcome.DRAINED, "why"),
+            ev.Stop((Worker("n0", 0),), Outcome.DRAINED, "why", 15),
             Outcome.DRAINED,
             "stop w0 w1@n1 (drained)",
         ),
@@ -460,6 +460,8 @@ def test_an_outcome_that_workers_were_told_of_stands(
     assert lines == [line]
     job.exited("w0", 0)
     assert job.exited("w1@n1", 0) == [f"closed {outcome.value}"]
+    closed = job.written[-1]  # its signal decides whether Slurm starts the job again
+    assert isinstance(closed, ch.Closed) and closed.signum == getattr(effect, "signum", None)
 
 
 def test_a_drain_that_was_asked_for_since_the_last_plan_is_not_forgotten() -> None:

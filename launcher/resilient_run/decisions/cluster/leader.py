@@ -72,6 +72,7 @@ class LeaderState(Struct, frozen=True):
         managed: an older leader knows that the script has a train function.
         ended: the outcome that an older leader has told the workers, and the reason.
         scripts_go_on: that leader has let the scripts run their code after the training.
+        signum: that leader was asked to stop the job with this signal.
         answers: those that older leaders have given to `resilient drain`.
         announced: the revisions of updates that older leaders have announced.
         backlog: reports that came before every node had reported its workers. They end with the
@@ -100,6 +101,7 @@ class LeaderState(Struct, frozen=True):
     managed: bool = False
     ended: tuple[Outcome, str] | None = None
     scripts_go_on: bool = False
+    signum: int | None = None
     answers: tuple[ev.AnswerRelease, ...] = ()
     announced: tuple[Update, ...] = ()
     backlog: tuple[ch.Reported, ...] = ()
@@ -321,7 +323,7 @@ class _Turn:
                     orders = []
                     assert self.state.job is not None
                     drain = self.state.job.drain
-                    signum = None if drain is None else drain.signum
+                    signum = self.state.signum if drain is None else drain.signum
                     self.write(ch.Closed(reason, outcome, cause, signum))
                 case ev.ExcludeSlot() | ev.JudgeNode() | ev.MoveRanks() | ev.SkipSteps():
                     pass  # it is only for the journal and the console
@@ -499,6 +501,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
         elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))
             turn.set(scripts_go_on=isinstance(effect, ev.Close))
+            if isinstance(effect, ev.Stop) and effect.signum is not None:
+                turn.set(signum=effect.signum)
 
 
 def _reported(turn: _Turn, change: ch.Reported) -> None:

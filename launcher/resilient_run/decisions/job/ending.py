@@ -411,7 +411,8 @@ def close(
         draft.do(ev.Close(tuple(listening), outcome, reason))
         draft.wait(WaitKind.EXIT, "the scripts to end after the training", None)
     else:
-        draft.do(ev.Stop(tuple(listening), outcome, reason))
+        drain = draft.state.drain
+        draft.do(ev.Stop(tuple(listening), outcome, reason, drain.signum if drain else None))
         draft.wait(WaitKind.EXIT, "the processes to end", draft.state.config.grace_s)
     draft.why(reason)
 
