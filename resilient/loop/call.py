@@ -700,7 +700,12 @@ class TrainCall:
             self._stop_if_due()
 
     def _stop_if_due(self) -> None:
-        if self._must_stop:
+        """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""
+        deferred = self.context.client.deferred_exit
+        if deferred is not None and deferred.code:
+            self.steps.votes.wait_for_cast()
+            raise deferred
+        if self._must_stop or deferred is not None:
             self._stop_now()
 
     def _stop_now(self) -> None:

@@ -36,13 +36,14 @@ class AgentConnection(Protocol):
 
     Attributes:
         may_persist: whether checkpoints may be written now.
-        has_stop_notice, paused_generation, pauses_after_commit, is_interruptible: see
-            `AgentClient`.
+        has_stop_notice, deferred_exit, paused_generation, pauses_after_commit, is_interruptible:
+            see `AgentClient`.
     """
 
     page: Page
     may_persist: bool
     has_stop_notice: bool
+    deferred_exit: SystemExit | None
     paused_generation: int
     has_agent: bool
     pauses_after_commit: bool
@@ -50,6 +51,7 @@ class AgentConnection(Protocol):
 
     def send(self, message: wire.Message) -> None: ...
     def ask_for_stop_notice(self, *, always: bool) -> None: ...
+    def defer_exits(self) -> None: ...
     def abort(self, generation: int) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
@@ -64,6 +66,7 @@ class NoAgent:
         self.page = Page.create("alone")
         self.may_persist = True
         self.has_stop_notice = self.is_interruptible = False
+        self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
         self.has_agent = self.pauses_after_commit = False
 
@@ -71,6 +74,9 @@ class NoAgent:
         pass
 
     def ask_for_stop_notice(self, *, always: bool) -> None:
+        pass
+
+    def defer_exits(self) -> None:
         pass
 
     def abort(self, generation: int) -> None:

@@ -319,6 +319,7 @@ class Job:
         given = {name: value for name, value in objects.items() if value is not None}
         self._call.protect(given, has_unnamed=bool(unnamed))
         self._call.context.client.ask_for_stop_notice(always=False)
+        self._call.context.client.defer_exits()
 
     # ------------------------------------------------------------ in the loop
 

@@ -25,6 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -57,6 +58,8 @@ If the socket were shut down earlier, torch would retry for seconds, and the ran
 """
 _STOP_SIGNALS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 """The signals that stop a job, with the handlers that a process has at its start."""
+_PLANNED_SIGNALS = (*_STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+"""The signals with which a person or a scheduler announces the end of a job."""
 _AGENT_LOST_EXIT_CODE = 70
 _OWN_SIGNAL_S = 0.5  # a scheduler signals all processes of a node within this time
 _RECEIVE_BYTES = 256 * 1024
@@ -80,6 +83,7 @@ class AgentClient:
         page: the progress page of the process.
         may_persist: the agent allows checkpoints now.
         has_stop_notice: the node was asked to stop, and waits for the script.
+        deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
         pauses_after_commit: a pause would first complete the step, so an unfit rank aborts instead.
         is_interruptible: the training thread runs code of the script between two steps, such as an
@@ -112,6 +116,8 @@ class AgentClient:
         self._aborted_gloo = gloo.Aborted()
         self.may_persist = True
         self.has_stop_notice = False
+        self.deferred_exit: SystemExit | None = None
+        self._defers_exits = False
         self.paused_generation = -1
         self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = False
@@ -305,6 +311,32 @@ class AgentClient:
         if signums:
             self.send(wire.HandlesStop(tuple(signums)))
 
+    def defer_exits(self) -> None:
+        """Keep `sys.exit` in a signal handler of the script from interrupting the training thread.
+
+        A handler runs at any line, such as in the middle of an optimizer step, where no rank has a
+        whole state. So its exit waits in `deferred_exit` for the end of the step.
+        """
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self._defers_exits = True
+        known = self._on_signal, self._call_handler, signal.default_int_handler
+        for signum in _PLANNED_SIGNALS:
+            handler = signal.getsignal(signum)
+            if callable(handler) and getattr(handler, "func", handler) not in known:
+                signal.signal(signum, partial(self._call_handler, handler))
+
+    def _call_handler(
+        self, handler: Callable[..., object], signum: int, frame: FrameType | None
+    ) -> None:
+        try:
+            handler(signum, frame)
+        except SystemExit as error:
+            if not self._defers_exits or os.getpid() != self._pid:
+                raise
+            # The traceback would keep the tensors of the interrupted frames alive.
+            self.deferred_exit = SystemExit(error.code)
+
     def _register_fork_hooks(self) -> None:
         """Let SIGTERM end a forked child, and keep the child's signals away from the agent.
 
@@ -350,7 +382,8 @@ class AgentClient:
             raise Interrupted(f"generation {self._inside} has ended")
 
     def restore_signals(self) -> None:
-        """Restore the signal handlers from before `open`."""
+        """Restore the signal handlers from before `open`, and let those of the script exit."""
+        self._defers_exits = False
         for signum, handler in self._old_handlers.items():
             if signal.getsignal(signum) == self._on_signal:
                 signal.signal(signum, handler)

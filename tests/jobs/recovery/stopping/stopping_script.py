@@ -32,8 +32,8 @@ def main(job: resilient.Job) -> None:
     if ARGS.how.startswith("handles"):
         for signum in (signal.SIGTERM, signal.SIGUSR1):
             signal.signal(signum, lambda signum, frame: signals.append(signum))
-    if ARGS.how == "exits in the handler":
-        signal.signal(signal.SIGTERM, lambda signum, frame: sys.exit(0))
+    if ARGS.how.startswith("exits in the handler"):
+        signal.signal(signal.SIGTERM, lambda signum, frame: note_and_exit(signals, signum))
     client = job._call.context.client
     torch.manual_seed(0)
     model = DDP(torch.nn.Linear(8, 1).to(job.device))
@@ -54,6 +54,8 @@ def main(job: resilient.Job) -> None:
             if ARGS.gate and step == 5:
                 (ARGS.out / f"waits-{job.rank}").touch()
                 wait_at_gate((ARGS.out / "go").exists)
+            if ARGS.how.startswith("exits in the handler") and step == 5:
+                wait_at_gate(lambda: signals)
             if ARGS.how == "stops" and step == 5 and job.rank == 1:
                 job.stop()
             if ARGS.how == "stops in the last batch" and loader.is_last_batch and job.rank == 1:
@@ -77,6 +79,13 @@ def main(job: resilient.Job) -> None:
             return None
     torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
     return None
+
+
+def note_and_exit(signals: list[int], signum: int) -> None:
+    signals.append(signum)
+    if "clean-up" in ARGS.how:
+        dist.destroy_process_group()
+    sys.exit(int(ARGS.how.split()[-1]))
 
 
 def save(job: resilient.Job) -> None:

@@ -61,15 +61,24 @@ def test_the_script_saves_its_files_after_sigterm(start, unbroken, how, to_all):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("how", "code"), [("handles and exits", 99), ("exits in the handler", 74)])
+@pytest.mark.parametrize(
+    ("how", "code"),
+    [
+        ("handles and exits", 99),
+        ("exits in the handler with 0", 75),
+        ("exits in the handler with 9", 9),
+        ("exits in the handler after a clean-up with 0", 75),
+    ],
+)
 def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
-    """Both exits come between the optimizer step and the commit, where no rank has a whole step."""
+    """All exits come between the optimizer step and the commit, where no rank has a whole step."""
     job = at_gate(start(f"--how={how}", "--gate"))
     job.signal(signal.SIGTERM)
     job.wait_until(lambda: NOTICE in job.output(), "the agent has told the script")
-    run = open_gate(job) if code == 99 else job.wait()
+    run = open_gate(job)
     assert run.code == code, run.text()
-    assert code == 99 or "lost, because no whole copy of step 5" in run.stderr, run.text()
+    if "in the handler" in how:
+        assert_continues(start, unbroken, 6)
 
 
 @pytest.mark.slow
