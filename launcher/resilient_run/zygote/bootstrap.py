@@ -34,6 +34,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
+from resilient.code import loading
 from resilient.code.loading import CODE
 from resilient.outages import outage_of
 from resilient.patches import patch
@@ -402,7 +403,10 @@ def _report(error: BaseException, ran_s: float) -> None:
 
 
 def strip_own_frames(error: BaseException) -> None:
-    """Remove the outermost frames, which belong to the launcher, from the traceback."""
+    """Remove the outermost frames, which belong to the launcher, from the traceback.
+
+    Python also hides the frames that compile a module, but not if one of them is ours.
+    """
     frames = error.__traceback__
     own = {__file__, runpy.__file__, "<frozen runpy>"}
     while frames is not None and (
@@ -410,7 +414,14 @@ def strip_own_frames(error: BaseException) -> None:
         or frames.tb_frame.f_code.co_filename.startswith("<frozen importlib")
     ):
         frames = frames.tb_next
-    error.__traceback__ = frames
+    error.__traceback__ = last = frames
+    while frames is not None:
+        file = frames.tb_frame.f_code.co_filename
+        if file != loading.__file__ and not file.startswith("<frozen importlib"):
+            last = frames
+        frames = frames.tb_next
+    if last is not None and isinstance(error, SyntaxError):
+        last.tb_next = None
 
 
 def _is_of_import(error: BaseException) -> bool:

@@ -210,7 +210,7 @@ def test_an_import_that_fails_is_not_tried_again(launch: Launcher, script: str) 
     launch.script(script)
     run = launch("--max-restarts", 3, "script.py")
     assert run.wait() == 1
-    assert len(run.events("WorkerExited")) == 1, run.stderr
+    assert len(run.events("WorkerExited")) == 1 and "importlib" not in run.stderr, run.stderr
     assert "is not restarted, because the same import would fail again" in run.stderr
 
 
