@@ -16,6 +16,7 @@ from resilient.state.manifest import Placement
 from resilient.state.moving.restore import RankOptions
 from resilient.state.places.arena import Arena
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.verdict import Verdict
 
 
 def _no_group() -> None:
@@ -42,6 +43,8 @@ class RankContext:
         has_replicas: another rank has the shard of this one.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         probation_end: see `Probation.end_step`. It is 0 without a probation.
+        verdict: the newest verdict on which the values of this rank depend, or None if all is
+            confirmed. The loop sets it, and it stays until the next generation begins.
     """
 
     page: Page | None
@@ -65,12 +68,14 @@ class RankContext:
     has_replicas: bool = False
     is_mostly_frozen: bool = False
     probation_end: int = 0
+    verdict: Verdict | None = None
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _no_group if group is None else weakref.ref(group)
         self.probation_end = resume_point.probation.end_step if resume_point.probation else 0
+        self.verdict = None
 
     def withholds(self, step: int) -> bool:
         """Return whether nothing of this step may leave the process, because its code is on
