@@ -138,12 +138,13 @@ class WriteWatch:
         data = {device: self._sums[device].numpy().tobytes() for device in devices}
         return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
 
+    def digests(self) -> list[Tensor]:
+        """Return some bytes on each device, which replicas have in common. This does not wait."""
+        return [torch.cat(_checksum_of(sums, *_way_of(sums))) for sums in self.on_devices.values()]
+
     def digest(self) -> bytes:
-        """Return a few kB for each device, which replicas have in common. This waits."""
-        pieces = (
-            torch.cat(_checksum_of(sums, *_way_of(sums))) for sums in self.on_devices.values()
-        )
-        return b"".join(piece.cpu().numpy().tobytes() for piece in pieces)
+        """Return all bytes of `digests`. This waits for the devices."""
+        return b"".join(piece.cpu().numpy().tobytes() for piece in self.digests())
 
 
 def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:
