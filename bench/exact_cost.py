@@ -84,7 +84,7 @@ class Way:
         if name == "DDP":
             self.model = DistributedDataParallel(self.net)
         else:
-            self.reducer = DeterministicReducer(self.net, lambda: None, (rank, world_size))
+            self.reducer = DeterministicReducer(self.net, (rank, world_size))
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=1e-3)
         self.x = torch.randn(1, width)
 
@@ -141,7 +141,7 @@ def order_free_sum(grad: torch.Tensor, num_microbatches: int, total: torch.Tenso
 
 def exchange_alone(rank: int, world_size: int, width: int, num_rounds: int) -> dict[str, float]:
     net = Net(width)
-    exact = DeterministicReducer(net, lambda: None, (rank, world_size))
+    exact = DeterministicReducer(net, (rank, world_size))
     optimizer = torch.optim.SGD(net.parameters())
     sizes = [sum(p.numel() for p in bucket.params) for bucket in exact._buckets]
     flats = [torch.randn(size) * 1e-3 for size in sizes]

@@ -11,7 +11,6 @@ be a partial sum. Then it is redistributed first.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -33,8 +32,8 @@ class AllreduceReducer(BackwardHooks):
         group: process group of the replicas. None: there is only one.
     """
 
-    def __init__(self, module: nn.Module, before_sending: Callable[[], None], group: Any) -> None:
-        super().__init__(module, before_sending)
+    def __init__(self, module: nn.Module, group: Any) -> None:
+        super().__init__(module)
         self._group = group
         self._armed = True  # the next backward pass exchanges the gradients
         self._is_due = False  # the gradients of a loader's batch were not exchanged yet
@@ -69,7 +68,6 @@ class AllreduceReducer(BackwardHooks):
 
     @torch.no_grad()
     def _finish(self) -> None:
-        self._before_sending()
         self._is_open = self.has_exchanged = False
         for param in self._params:
             grad: Any = param.grad

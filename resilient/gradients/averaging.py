@@ -55,7 +55,6 @@ class Gradients:
     Args:
         exact: the argument of `@resilient.train`.
         clock: measures how long this rank waits in the reducer of DDP.
-        before_sending: see `BackwardHooks`.
     """
 
     def __init__(
@@ -65,10 +64,9 @@ class Gradients:
         *,
         exact: bool,
         clock: StepClock,
-        before_sending: Callable[[], None],
     ) -> None:
         self._generation_context, self._device = generation_context, device
-        self._exact, self._clock, self._before_sending = exact, clock, before_sending
+        self._exact, self._clock = exact, clock
         self.group: Any = None
         self._reducers: list[BackwardHooks] = []
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
@@ -84,8 +82,7 @@ class Gradients:
 
     @property
     def are_watched(self) -> bool:
-        """Whether `before_sending` is called. Otherwise FSDP or the script exchanges the gradients,
-        and it is not known when the other ranks have them."""
+        """Whether hooks follow the exchange of gradients. Else FSDP or the script makes it."""
         return bool(self._reducers)
 
     @property
@@ -132,16 +129,16 @@ class Gradients:
             bypass_reducer(ddp)
             if not self._reducers and world_size > 1:
                 check_arithmetic(rank, self._device)
-            exact = DeterministicReducer(module, self._before_sending, context.replica)
+            exact = DeterministicReducer(module, context.replica)
             self._reducers.append(exact)
             if context.generation == 0 or context.resume_point.step == 0:
                 self._self_checks.append(SelfCheck(exact, self._device))
             return
         self._weights.add(module, is_stage=context.mesh is not None)
         if context.mesh is None:
-            self._reducers.append(DdpWatch(ddp, self._before_sending, self._clock))
+            self._reducers.append(DdpWatch(ddp, self._clock))
         else:
-            self._timers.append(DdpWatch(ddp, lambda: None, self._clock))
+            self._timers.append(DdpWatch(ddp, self._clock))
 
     def add_protected(self, objects: Mapping[str, Any], data_axis: DeviceMesh) -> None:
         """Average the gradients of the protected modules over the replicas of a mesh from now on.
@@ -168,7 +165,7 @@ class Gradients:
                     self._untrained += module.named_parameters()
                 continue
             self._weights.add(module, is_stage=True)
-            self._reducers.append(AllreduceReducer(module, self._before_sending, group))
+            self._reducers.append(AllreduceReducer(module, group))
             if group is not None:
                 self._untrained += [
                     its for its in module.named_parameters() if id(its[1]) not in trained
@@ -316,7 +313,7 @@ class Gradients:
             reducer.detach()
         self._weights.detach()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
-        self._before_sending, self.group, self._timers = lambda: None, None, []
+        self.group, self._timers = None, []
 
 
 def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:

@@ -28,14 +28,10 @@ class BackwardHooks:
         ids: identities of the parameters that are trained.
         has_exchanged: this rank has received the gradients of all ranks in the current step.
         check: is called at each gradient, and can end the backward pass with an exception.
-
-    Args:
-        before_sending: is called before this rank sends its last gradients of a step. From then on,
-            other ranks may commit this step.
     """
 
-    def __init__(self, module: nn.Module, before_sending: Callable[[], None]) -> None:
-        self.module, self._before_sending = module, before_sending
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
         self.has_exchanged = False
         self.check: Callable[[], None] | None = None
         # The last parameter comes first. This is roughly the order in which the gradients arrive.
@@ -73,7 +69,7 @@ class BackwardHooks:
         """Remove the hooks. Parameters and gradients stay."""
         for handle in self._handles:
             handle.remove()
-        self._handles, self._is_open, self._before_sending = [], False, lambda: None
+        self._handles, self._is_open = [], False
         self.check = None
 
     def has_any_of(self, optimizer: torch.optim.Optimizer) -> bool:
@@ -142,10 +138,8 @@ class DdpWatch(BackwardHooks):
     before `_begin`, and begins to wait only after `_finish`.
     """
 
-    def __init__(
-        self, ddp: DistributedDataParallel, before_sending: Callable[[], None], clock: StepClock
-    ) -> None:
-        super().__init__(ddp.module, before_sending)
+    def __init__(self, ddp: DistributedDataParallel, clock: StepClock) -> None:
+        super().__init__(ddp.module)
         self._ddp, self._clock = ddp, clock
         self.is_local = False  # the newest backward pass has run in `no_sync()`
 
@@ -166,7 +160,6 @@ class DdpWatch(BackwardHooks):
     def _begin(self) -> None:
         super()._begin()
         self.has_exchanged = False
-        self._before_sending()
 
     def _finish(self) -> None:
         self._clock.begin_wait()

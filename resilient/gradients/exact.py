@@ -31,7 +31,6 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import deque
-from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -100,9 +99,7 @@ class DeterministicReducer(BackwardHooks):
         replica: this rank, and the number of ranks in the default group.
     """
 
-    def __init__(
-        self, module: nn.Module, before_sending: Callable[[], None], replica: tuple[int, int]
-    ) -> None:
+    def __init__(self, module: nn.Module, replica: tuple[int, int]) -> None:
         for name, child in module.named_modules():
             if isinstance(child, nn.SyncBatchNorm):
                 raise ConfigError(
@@ -115,7 +112,7 @@ class DeterministicReducer(BackwardHooks):
                     f"{name} is complex, which exact=True does not sum: keep real and imaginary "
                     "parts in one real parameter (torch.view_as_complex), or leave exact out"
                 )
-        super().__init__(module, before_sending)
+        super().__init__(module)
         self._rank, self._world_size = replica
         self._group: Any = dist.group.WORLD if self._world_size > 1 else None
         self._frozen = [its for its in module.named_parameters() if not its[1].requires_grad]
@@ -308,8 +305,6 @@ class DeterministicReducer(BackwardHooks):
                 self._push(bucket, stack, is_absent=not self._weight)
             for param in bucket.params:
                 param.grad = None
-            if self._is_last and self._next == len(self._buckets):
-                self._before_sending()
             if self._is_last and self._world_size > 1:
                 self._scatter(number, bucket, stack)
                 if len(self._reducing) > 1:

@@ -709,8 +709,7 @@ class TrainCall:
             self._stop_now()
 
     def _stop_now(self) -> None:
-        if not self.steps.request_stop():
-            return
+        self.steps.request_stop()
         self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         self.steps.check()
         sys.exit(os.EX_TEMPFAIL)  # there is no agent

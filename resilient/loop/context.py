@@ -56,7 +56,6 @@ class AgentConnection(Protocol):
     def is_aborted(self, generation: int) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
-    def call_at_pause(self, call: Callable[[int], None]) -> None: ...
 
 
 class NoAgent:
@@ -89,9 +88,6 @@ class NoAgent:
         return False
 
     def call_at_abort(self, call: Callable[[], None] | None) -> None:
-        pass
-
-    def call_at_pause(self, call: Callable[[int], None]) -> None:
         pass
 
 

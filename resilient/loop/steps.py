@@ -10,12 +10,10 @@ the next call of the runtime, usually the request for the next batch. So the cod
 step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
 step that some rank has committed.
 
-A usual commit needs no message to other ranks. This is safe, because a rank can make a step only
-with the gradients of all ranks. So the ranks are at most one step apart, and a rank that is behind
+A usual commit waits for no other rank. This is safe, because a rank can make a step only with the
+votes of all ranks; see votes.py. So the ranks are at most one step apart, and a rank that is behind
 gets the state from one that is ahead. Only its own small state is missing there. Each rank
-therefore records this state before it lets the others go on; see `others_may_commit`. With local
-steps, the ranks can be further apart. Their states are shards then; see
-state/moving/rank_shards.py.
+therefore records this state before it votes.
 
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
@@ -37,10 +35,9 @@ If the generation is aborted, a call first commits the step that is made, and th
 first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
 can commit a step that it has made, the job returns to the newest memory checkpoint.
 
-A *pause* is an abort that loses no step. A rank carries it out just before its optimizer. It has
-the gradients of all ranks then, so all have committed the step before. Its own state is still
-unchanged, and no other shard can change without its vote. Shards that do not vote agree on the
-step first (`PauseStep`). With DiLoCo or without an optimizer, the rank pauses after its commit.
+A *pause* is an abort that loses no step. A rank carries it out just before its optimizer, when all
+ranks have committed the step before. Its own state is still unchanged, and no other state can
+change without its vote. With DiLoCo or without an optimizer, the rank pauses after its commit.
 Such a rank aborts at once if its device has failed a health check, because the step may be wrong.
 
 With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
@@ -57,7 +54,6 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
@@ -72,7 +68,7 @@ from resilient.gradients.averaging import Gradients
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
-from resilient.loop.votes import PauseStep, VotePlace, Votes
+from resilient.loop.votes import Votes
 from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
@@ -201,15 +197,10 @@ class Steps:
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device, generation_context.world_size)
         self.gradients = Gradients(
-            generation_context,
-            device,
-            exact=context.exact,
-            clock=self.clock,
-            before_sending=self.others_may_commit,
+            generation_context, device, exact=context.exact, clock=self.clock
         )
         check = functools.partial(context.check, generation_context.generation)
         self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
-        self._pause_step = PauseStep(generation_context.generation, generation_context.world_size)
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
@@ -373,11 +364,9 @@ class Steps:
         """Begin to train, because the state of this step is restored."""
         self._context.step = step
         self._context.page.set_step(step)
-        self.votes.in_each_step |= self._protected.live.needs_votes
-        if (self.votes.in_each_step or self._context.exact) and self.rounds is None:
+        has_peers = self._generation_context.world_size > 1
+        if (has_peers or self._context.exact) and self.rounds is None:
             self._watch_scalers()
-        if not self.gradients.are_watched and self._generation_context.world_size > 1:
-            self._hook_foreign_exchange()
         points = self._context.injector.points
         for optimizer in self.optimizers:
             if self._protected.skipped.steps:
@@ -390,9 +379,6 @@ class Steps:
                 self._hooks.append(hook)
         self._context.client.call_at_abort(self._leave_step_early)
         self._context.client.pauses_after_commit = not self.optimizers or self.rounds is not None
-        self._pause_step.note_committed(step)
-        if self._device.type == "cpu" and self._generation_context.world_size > 1:
-            self._context.client.call_at_pause(self._pause_step.hear)
         self._report_restored()
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
@@ -516,40 +502,10 @@ class Steps:
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
 
-    def others_may_commit(self) -> None:
-        """Record the small state of this rank, because it lets other ranks commit the step now.
-
-        The other ranks have the gradients of this rank, or get the last of them now. If the ranks
-        vote, they cannot go on before the vote, which records the state instead. There, reading it
-        does not make the backward pass wait for the device.
-        """
-        if not self.votes.in_each_step:
-            self._keep_rank_state()
-
     def _keep_rank_state(self) -> None:
+        """Record the small state of this rank, because its vote lets others commit the step."""
         if self.is_protected and self.phase is not StepPhase.HELD:
             self._protected.rank_state.keep(self._context.step + 1)
-
-    def _hook_foreign_exchange(self) -> None:
-        """Call `others_may_commit` early enough if FSDP or the script exchanges the gradients.
-
-        Then it is not known when the other ranks have all gradients of a step and may commit it.
-        But they cannot have them before this rank has computed its first gradients. So the state is
-        recorded in each backward pass. It is recorded again after each optimizer step, because an
-        optimizer may draw random numbers, too.
-        """
-
-        def keep(*_: Any) -> None:
-            # The random number generator cannot be read while a CUDA graph is captured.
-            if not is_capturing(self._device):
-                self.others_may_commit()
-
-        for optimizer in self.optimizers:
-            self._hooks.append(optimizer.register_step_post_hook(keep))
-            params = [param for group in optimizer.param_groups for param in group["params"]]
-            trained = [param for param in params if param.requires_grad and param.is_leaf]
-            if trained:
-                self._hooks.append(trained[-1].register_post_accumulate_grad_hook(keep))
 
     def _watch_scalers(self) -> None:
         """Complete the gradients and vote also if a `GradScaler` skips the step of an optimizer.
@@ -600,9 +556,8 @@ class Steps:
             if self.gradients.are_watched and self.has_lost_connection:
                 self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
             self.check()
-            self.others_may_commit()
         self._notice_local_step()
-        if not self._has_prepared and not self.is_after_batches and self._is_pause_due():
+        if not self._has_prepared and not self.is_after_batches and self._is_asked_to_pause:
             self._pause()
             self.check()
         self._has_prepared = True
@@ -622,38 +577,10 @@ class Steps:
     def _is_asked_to_pause(self) -> bool:
         return self._context.client.paused_generation == self._generation_context.generation
 
-    def _is_pause_due(self) -> bool:
-        """Return whether this rank pauses before its optimizer. Shards wait for each other then."""
-        may_pass = self._pause_step.try_pass(self.step)
-        if self.votes.in_each_step or self._protected.live.placement.num_shards == 1:
-            return self._is_asked_to_pause
-        if may_pass or self.step < (agreed := self._pause_step.wait_agreed(self.check)):
-            return False
-        if agreed:  # with local steps, other ranks may be far behind
-            self.votes.wait_for_all(VotePlace.OPTIMIZER)
-        return True
-
-    def request_stop(self) -> bool:
-        """Ask for the end of the job between two steps, so that no rank loses its commit.
-
-        On GPUs, the votes show that all ranks have committed. On CPUs, another shard may still be
-        between its optimizer and its commit, so the ranks count their commits in a pause.
-
-        Returns:
-            Whether an abort follows. False: other shards are ahead, and this rank must catch up.
-        """
-        context = self._context
-        has_shards = self.is_protected and self._protected.live.placement.num_shards > 1
-        pauses = has_shards and self._device.type == "cpu" and context.client.has_agent
-        pauses = pauses and dist.is_initialized()
+    def request_stop(self) -> None:
+        """Ask for the end of the job between two steps, as soon as all ranks have committed."""
         self.votes.wait_for_cast()
-        context.client.send(ev.DrainRequested(0, needs_pause=pauses))
-        if pauses:
-            if context.step < self._pause_step.wait_agreed(self.check):
-                return False
-            self._pause_step.wait_committed(context.step, self.check)
-            self._pause()
-        return True
+        self._context.client.send(ev.DrainRequested(0))
 
     def _pause(self) -> None:
         """Abort the generation, as soon as no other rank needs this one for its commit."""
@@ -688,7 +615,6 @@ class Steps:
         """With DiLoCo, make the step from the batches that the loop has received. Collective."""
         if self.rounds is not None and self.rounds.num_batches:
             self.check()
-            self.others_may_commit()
             self._has_cut_round = not self.rounds.has_stepped
             with self.clock.waiting():
                 self.rounds.end()
@@ -829,7 +755,6 @@ class Steps:
         # If an error has interrupted a section, the script has handled it.
         context.step, context.interrupted_section_step = step, -1
         context.page.commit(step)
-        self._pause_step.note_committed(step)
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
         report_step = self._generation_context.resume_point.report_step

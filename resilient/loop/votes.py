@@ -9,15 +9,12 @@ the collectives before this vote. **A result becomes part of the committed state
 has confirmed it.** The section "Aborted collectives" in docs/internals/design.md has the whole
 argument.
 
-On CPUs, a broken collective raises an error. So there the ranks vote in each step only if they have
-different parts of a mesh. The vote then keeps a rank from stepping if another one cannot.
+CPUs use the same protocol, although a broken collective raises an error there.
 """
 
 from __future__ import annotations
 
 import enum
-import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
@@ -30,10 +27,6 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.state.gather import group_of
 from resilient.torch_private import gloo, waits
 from resilient.torch_private.process_groups import backend_of
-
-_PAUSE_KEY = "resilient/pause"
-_PAUSE_POLL_S = 0.01
-_MAX_POLLS_PER_S = 10_000  # of all ranks together
 
 
 class VotePlace(enum.IntEnum):
@@ -62,9 +55,6 @@ class Votes:
 
     Each method that waits raises Interrupted, or the error of gloo, if the generation is aborted.
 
-    Attributes:
-        in_each_step: whether the ranks vote before the optimizer changes their state.
-
     Args:
         check: raises Interrupted if this process may have begun to abort its communicators.
         before_step_vote: is called before the vote after which other ranks may commit the step.
@@ -79,7 +69,7 @@ class Votes:
     ) -> None:
         self._device, self._world_size, self._check = device, world_size, check
         self._before_step_vote = before_step_vote
-        self._needs_confirmation = self.in_each_step = device.type != "cpu" and world_size > 1
+        self._needs_confirmation = device.type != "cpu" and world_size > 1
         self._has_voted_in_step = False
         self._num_confirmed = 0  # `nccl.num_started()` at the last vote
         self._cast_votes: list[_Vote] = []  # not yet waited for
@@ -109,7 +99,7 @@ class Votes:
         return bool(vote.is_complete)
 
     def wait_for_cast(self) -> None:
-        """Wait until all ranks have cast the votes that this one has cast. After a commit on GPUs,
+        """Wait until all ranks have cast the votes that this one has cast. After a commit,
         no rank then needs another collective to commit the step, too."""
         self._compare_places()
         votes, self._cast_votes = self._cast_votes, []
@@ -134,7 +124,7 @@ class Votes:
 
     def before_optimizer(self) -> None:
         """Confirm the gradients before the first optimizer of a step."""
-        if self.in_each_step and not self._has_voted_in_step:
+        if self._world_size > 1 and not self._has_voted_in_step:
             self._before_step_vote()
             self.wait_for_all(VotePlace.OPTIMIZER)
             self._has_voted_in_step = True
@@ -157,7 +147,7 @@ class Votes:
             self.wait_for_all(VotePlace.COMMIT)
         yield
         self._has_voted_in_step = False
-        if self._needs_confirmation and not must_wait:
+        if not must_wait:
             self._cast(VotePlace.COMMIT)
 
     @contextmanager
@@ -217,85 +207,3 @@ class Votes:
         vote.works.append(backend.barrier())
         if vote.place is VotePlace.SECTION_END:
             vote.works.append(backend.allreduce(vote.is_complete, dist.ReduceOp.MIN))
-
-
-class PauseStep:
-    """Finds the step in which all ranks pause, if they do not vote before their optimizers.
-
-    The ranks do not hear of a pause at the same moment. One of them may have begun to change its
-    shard, and may need the others for this, as with ZeRO. So each rank names the first step that it
-    can still leave out, and the highest one counts. A healthy step sends no message for this.
-
-    From then on, the ranks also count their commits, for which `job.stop()` waits.
-    """
-
-    def __init__(self, generation: int, world_size: int) -> None:
-        self._generation, self._world_size = generation, world_size
-        self._lock = threading.Lock()
-        self._first_open = self._committed = 0
-        self._has_heard = False
-
-    def hear(self, generation: int) -> None:
-        """Name the step of this rank, if the pause is for its generation. This never blocks."""
-        with self._lock:
-            if generation == self._generation and not self._has_heard:
-                self._has_heard = True
-                _write_in_thread(self._name_step, self._first_open)
-                _write_in_thread(self._count_commit, self._committed)
-
-    def note_committed(self, step: int) -> None:
-        """Note that this rank has the state of this step. This never blocks."""
-        with self._lock:
-            self._committed = step
-            if self._has_heard:
-                _write_in_thread(self._count_commit, step)
-
-    def _name_step(self, store: Any, step: int) -> None:
-        """Add this step to the list. Only the last rank reads it, and publishes the result."""
-        store.append(f"{_PAUSE_KEY}/steps", f"{step} ")
-        if store.add(f"{_PAUSE_KEY}/named", 1) == self._world_size:
-            steps = store.get(f"{_PAUSE_KEY}/steps").split()
-            store.set(f"{_PAUSE_KEY}/agreed", str(max(map(int, steps))))
-
-    def _count_commit(self, store: Any, step: int) -> None:
-        if store.add(f"{_PAUSE_KEY}/commits/{step}", 1) == self._world_size:
-            store.set(f"{_PAUSE_KEY}/committed/{step}", "1")
-
-    def try_pass(self, step: int) -> bool:
-        """Return whether the optimizer may make this step, because no pause is known."""
-        with self._lock:
-            if not self._has_heard:
-                self._first_open = step + 1
-            return not self._has_heard
-
-    def wait_agreed(self, check: Callable[[], None]) -> int:
-        """Return the highest step of all ranks, or 0 if the store is gone."""
-        return self._wait_for(f"{_PAUSE_KEY}/agreed", check)
-
-    def wait_committed(self, step: int, check: Callable[[], None]) -> None:
-        """Wait until all ranks have committed this step, or until the store is gone."""
-        self._wait_for(f"{_PAUSE_KEY}/committed/{step}", check)
-
-    @waits.reported
-    def _wait_for(self, key: str, check: Callable[[], None]) -> int:
-        store = group_of(None).get_group_store()
-        while True:
-            check()
-            try:
-                if store.check([key]):
-                    return int(store.get(key))
-            except RuntimeError:
-                return 0
-            time.sleep(max(_PAUSE_POLL_S, self._world_size / _MAX_POLLS_PER_S))
-
-
-def _write_in_thread(write: Callable[[Any, int], None], step: int) -> None:
-    """Call this function with the store of the generation, and with this step."""
-
-    def run(store: Any) -> None:
-        with suppress(RuntimeError):  # the store has ended
-            write(store, step)
-
-    with suppress(RuntimeError, ValueError):  # the generation has ended
-        store = group_of(None).get_group_store()
-        threading.Thread(target=run, args=(store,), daemon=True).start()

@@ -126,7 +126,6 @@ class AgentClient:
         self._aborted = -1  # the newest generation that the agent has aborted
         self._abort_seen = threading.Event()
         self._at_abort: Callable[[], None] | None = None
-        self._at_pause: Callable[[int], None] = lambda generation: None
         self._wake_read, self._wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._own_signals: set[int] = set()  # those that this process has got
         self._forwards_s: dict[int, float] = {}  # when to pass the signal of a notice on
@@ -241,11 +240,6 @@ class AgentClient:
         """Let the control thread call this function when it aborts the generation. None: do not."""
         with self._lock:
             self._at_abort = call
-
-    def call_at_pause(self, call: Callable[[int], None]) -> None:
-        """Give this function `paused_generation`: now, and in the control thread at each pause."""
-        self._at_pause = call
-        call(self.paused_generation)
 
     def abort_connections(self) -> None:
         """Shut down the connections until `leave`, because the train function has ended with an
@@ -460,7 +454,6 @@ class AgentClient:
             if message.is_unfit and self.pauses_after_commit:
                 self.abort(message.generation)
             self.paused_generation = message.generation
-            self._at_pause(message.generation)
             return
         if isinstance(message, wire.MayPersist):
             self.may_persist = message.allowed

@@ -434,7 +434,6 @@ class DrainRequested(Message, frozen=True):
             job ends.
         spent_s: the part of the grace period that the script has had to react to the signal.
         evidence: the health check for which the node leaves; "" if it has another reason.
-        needs_pause: the caller of `job.stop()` cannot tell whether all shards have committed.
     """
 
     signum: int
@@ -442,7 +441,6 @@ class DrainRequested(Message, frozen=True):
     node: str = ""
     spent_s: float = 0.0
     evidence: str = ""
-    needs_pause: bool = False
 
 
 class ReleaseRequested(Message, frozen=True):

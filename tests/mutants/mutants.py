@@ -154,30 +154,17 @@ MUTANTS = {
         new="has voted\n            pass",
         killer=STEPS + "test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch",
     ),
-    "a rank does not record what its optimizer has drawn": Mutant(
-        "resilient/loop/steps.py",
-        old="self._hooks.append(optimizer.register_step_post_hook(keep))",
-        new="pass",
-        killer=STEPS
-        + "test_a_rank_records_what_its_optimizer_draws_if_the_script_exchanges_the_gradients",
-    ),
     "a rank does not record its state before others may commit": Mutant(
         "resilient/loop/steps.py",
-        old="if not self.votes.in_each_step:",
-        new="if False:",
-        killer=STEPS + "test_a_rank_records_its_state_before_its_gradients_leave",
-    ),
-    "the ranks of a mesh do not vote before the optimizer": Mutant(
-        "resilient/loop/steps.py",
-        old="self.votes.in_each_step |= self._protected.live.needs_votes",
+        old="self._protected.rank_state.keep(self._context.step + 1)",
         new="pass",
-        killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
+        killer=STEPS + "test_a_rank_records_its_state_before_it_votes",
     ),
-    "the optimizer steps after a failed exchange": Mutant(
+    "the ranks do not vote before the optimizer": Mutant(
         "resilient/loop/steps.py",
-        old="_ABORT_WAIT_S)\n            self.check()\n            self.others",
-        new="_ABORT_WAIT_S)\n            self.others",
-        killer=STEPS + "test_a_script_that_catches_the_error_of_an_exchange_cannot_step",
+        old="\n        self.vote_for_step(optimizer)",
+        new="",
+        killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),
     "the code before the batches changes the modules twice": Mutant(
         "resilient/loop/epochs.py",

@@ -482,18 +482,16 @@ class Drain(Struct, frozen=True):
     Attributes:
         began_s: when the leader has got the request.
         by_s: the end of the grace period, when everything must have ended.
-        needs_pause: False if the caller of `job.stop()` knows that an abort loses nothing.
     """
 
     signum: int
     began_s: float
     by_s: float
-    needs_pause: bool = True
 
     @property
     def pause_by_s(self) -> float:
-        """The time limit of the pause."""
-        return self.began_s + (PAUSE_SHARE * (self.by_s - self.began_s) if self.needs_pause else 0)
+        """The time limit of the pause. `job.stop()` needs none, as all ranks have committed."""
+        return self.began_s + (PAUSE_SHARE * (self.by_s - self.began_s) if self.signum else 0)
 
     @property
     def write_from_s(self) -> float:

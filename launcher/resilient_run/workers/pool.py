@@ -720,7 +720,7 @@ class WorkerPool:
             # stop the job.
             case ev.DrainRequested() if not process.must_end:
                 # A worker cannot force the end.
-                self._see(ev.DrainRequested(message.signum, needs_pause=message.needs_pause))
+                self._see(ev.DrainRequested(message.signum))
             case wire.HandlesStop():
                 self._feed(nm.ScriptHandles(message.signums))
             case wire.TrainsOn() if message != self._trains_on:

@@ -101,15 +101,6 @@ class LiveState:
         group can serve a new rank; see loop/diloco.py."""
         return self._context.local_group is not None
 
-    @property
-    def needs_votes(self) -> bool:
-        """Whether the ranks have different parts of a mesh, which are of use only at the same step.
-        They must not begin their optimizer steps before all of them can.
-
-        Ranks with whole tensors may make local steps, which must not wait for each other.
-        """
-        return self.placement.is_cut and self.placement.num_shards > 1
-
     def has_step(self, step: int) -> bool:
         """Return whether this process has a step, as far as is known without `look`."""
         committed = self.committed

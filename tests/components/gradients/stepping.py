@@ -103,7 +103,6 @@ class Stepper:
             CPU,
             exact=exact,
             clock=StepClock(Mock(), CPU, world_size),
-            before_sending=lambda: None,
         )
         group = dist.group.WORLD
         for module in modules:

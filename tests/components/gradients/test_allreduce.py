@@ -301,7 +301,7 @@ def branches(rank: int, use_ddp: bool) -> list[Any]:
     if use_ddp:
         ddp: Any = DistributedDataParallel(model, find_unused_parameters=True)
     else:
-        ddp, exchange = model, AllreduceReducer(model, lambda: None, dist.group.WORLD)
+        ddp, exchange = model, AllreduceReducer(model, dist.group.WORLD)
     for step in range(3):
         loss_of(lambda x, step=step: ddp(x, (rank + step) % 2 == 0), x, y).backward()
         results += grads_of(model)
@@ -348,7 +348,7 @@ class Checkpointed(nn.Module):
 def checkpoints(rank: int, use_reentrant: bool) -> list[Any]:
     model = Checkpointed(use_reentrant)
     x, y = samples(16)
-    exchange = AllreduceReducer(model, lambda: None, dist.group.WORLD)
+    exchange = AllreduceReducer(model, dist.group.WORLD)
     loss_of(model, x[4 * rank : 4 * rank + 4], y[4 * rank : 4 * rank + 4]).backward()
     exchange.detach()
     return grads_of(model)
@@ -375,7 +375,7 @@ def mixed_dtypes_and_strides(rank: int) -> list[Any]:
             "out": nn.Linear(4, 2),
         }
     )
-    exchange = AllreduceReducer(model, lambda: None, dist.group.WORLD)
+    exchange = AllreduceReducer(model, dist.group.WORLD)
     x = torch.randn(4, 3, 5, 5, generator=torch.Generator().manual_seed(rank))
     h = model["conv"](x.contiguous(memory_format=torch.channels_last)).mean((2, 3))
     model["out"](model["low"](h.bfloat16()).float()).sum().backward()
@@ -393,7 +393,7 @@ def test_several_dtypes_and_channels_last(tmp_path):
 
 def detached(rank: int) -> list[Any]:
     model = mlp()
-    AllreduceReducer(model, lambda: None, dist.group.WORLD).detach()
+    AllreduceReducer(model, dist.group.WORLD).detach()
     loss_of(model, *samples(8, rank)).backward()
     return grads_of(model)
 

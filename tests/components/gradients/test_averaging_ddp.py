@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest.mock import Mock
@@ -44,14 +44,10 @@ OPTIONS = [
 
 
 @contextmanager
-def generation(
-    *, is_first: bool = True, clock: Any = None, before_sending: Callable[[], None] = lambda: None
-) -> Iterator[Gradients]:
+def generation(*, is_first: bool = True, clock: Any = None) -> Iterator[Gradients]:
     rank, world_size = dist.get_rank(), dist.get_world_size()
     context = GenerationContext(0, rank, rank, world_size, ResumePoint(ResumeKind.INITIAL, 0))
-    gradients = Gradients(
-        context, CPU, exact=False, clock=clock or Mock(), before_sending=before_sending
-    )
+    gradients = Gradients(context, CPU, exact=False, clock=clock or Mock())
     ddp.begin_generation(
         begin=lambda: None,
         broadcast=lambda tensors, group, send: send(tensors if is_first else []),
@@ -101,7 +97,7 @@ def events_of_a_step(rank: int) -> list[str]:
         return allreduce_hook(group, bucket)
 
     clock = Mock(begin_wait=lambda: events.append("wait"), end_wait=lambda: events.append("end"))
-    with generation(clock=clock, before_sending=lambda: events.append("record")) as gradients:
+    with generation(clock=clock) as gradients:
         model = DDP(mlp(), **SMALL_BUCKETS)
         model.register_comm_hook(None, send)
         optimizer = torch.optim.SGD(model.parameters())
@@ -116,9 +112,9 @@ def events_of_a_step(rank: int) -> list[str]:
     return events
 
 
-def test_the_first_step_records_the_state_and_sends_buckets_during_the_backward_pass(tmp_path):
+def test_the_first_step_sends_buckets_during_the_backward_pass(tmp_path):
     for events in run_ranks(tmp_path, 2, events_of_a_step):
-        assert events[:3] == ["first layer", "record", "bucket"]
+        assert events[:2] == ["first layer", "bucket"]
         assert events[-4:] == ["first layer", "bucket", "wait", "end"]
 
 

@@ -450,16 +450,6 @@ def test_a_microbatch_without_a_backward_counts_as_zeros(left_out):
     torch.testing.assert_close(net.weight.grad, counted.sum(0).expand(2, 6) / 4)
 
 
-def test_other_ranks_may_commit_only_after_the_last_microbatch():
-    net, told = nn.Linear(6, 2), []
-    run = alone(3, net)
-    run.gradients._reducers[0]._before_sending = lambda: told.append("last bucket")
-    for x, _ in run.batches(0):
-        told.append("batch")
-        net(x).sum().backward()
-    assert told == ["batch", "batch", "batch", "last bucket"]
-
-
 def test_a_look_at_gradients_by_autograd_takes_none_away():
     net = nn.Linear(6, 2)
     scenario = alone(2, net)

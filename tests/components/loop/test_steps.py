@@ -12,9 +12,7 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
@@ -91,48 +89,23 @@ def is_lost_here(rank: int, gate: Path) -> bool:
     return rank == 1
 
 
-def find_records(rank: int) -> list[bool]:
-    """Return for each bucket of step 2 whether the page had the state of this step before."""
-    process, found = Process(rank, 2), []
-
-    def send(group, bucket):
-        found.append(bool(process.context.page.kept(2)))
-        return allreduce_hook(group, bucket)
-
-    with process.enter() as job:
-        model = DDP(nn.Linear(4, 4))
-        model.register_comm_hook(None, send)
-        optimizer = begin_training(job, model)
-        found.clear()
-        train_on(DATA, model, optimizer)
-    return found
-
-
-def test_a_rank_records_its_state_before_its_gradients_leave(tmp_path):
-    """The others can then commit the step. If the rank dies, its successor needs this record."""
-    assert run_ranks(tmp_path, 2, find_records) == [[True], [True]]
-
-
-class NoisySGD(torch.optim.SGD):
-    def step(self) -> None:
-        torch.rand(3)
-
-
-def find_record_after_the_optimizer(rank: int) -> bool:
+def find_record_after_a_failed_vote(rank: int, gate: Path) -> bool | None:
     process = Process(rank, 2)
     with process.enter() as job:
-        model = nn.Linear(4, 4)
-        optimizer = NoisySGD(model.parameters(), lr=0.1)
-        job.protect(model=model, optimizer=optimizer)
+        model = DDP(nn.Linear(4, 4))
+        optimizer = begin_training(job, model)
         model(DATA).sum().backward()
-        for param in model.parameters():
-            dist.all_reduce(param.grad)
-        optimizer.step()
-        return process.has_recorded_its_generator(1)
+        torch.rand(3)
+        if is_lost_here(rank, gate):
+            return None
+        with pytest.raises(RuntimeError):  # this is the error of gloo
+            optimizer.step()
+        return process.has_recorded_its_generator(2)
 
 
-def test_a_rank_records_what_its_optimizer_draws_if_the_script_exchanges_the_gradients(tmp_path):
-    assert run_ranks(tmp_path, 2, find_record_after_the_optimizer) == [True, True]
+def test_a_rank_records_its_state_before_it_votes(tmp_path):
+    """The others can then commit the step. If the rank dies, its successor needs this record."""
+    assert run_ranks(tmp_path, 2, find_record_after_a_failed_vote, tmp_path / "gate")[0]
 
 
 def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeypatch):

@@ -35,7 +35,7 @@ def small_state(step: int, kind: int, size: int, every: int = 1) -> bytes:
 
 
 def write_for_ever(page: Page, size: int, every: int) -> None:
-    """As a worker does: before the gradients leave, and at the commit."""
+    """As a worker does: before the vote, and at the commit."""
     step, data = 0, b""
     while True:
         step += 1

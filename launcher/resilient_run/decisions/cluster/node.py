@@ -754,7 +754,7 @@ def _signalled(state: NodeState, event: nm.Signalled, now_s: float) -> _Result:
 
 def _asked_by_worker(state: NodeState, seen: ev.DrainRequested, now_s: float) -> _Result:
     """Handle a signal that a worker has got, or `job.stop()`, which stops the whole job."""
-    asked = StopRequest(now_s, seen.signum, stop_reason(seen.signum), needs_pause=seen.needs_pause)
+    asked = StopRequest(now_s, seen.signum, stop_reason(seen.signum))
     node = state.config.node if seen.signum else ""
     return _notify_script(state, asked) or (_request_stop(state, asked, node), [], "")
 
@@ -765,9 +765,7 @@ def _request_stop(
     """Ask the leader to let this node go. With node="", the whole job stops. It also stops with
     the node that serves its rendezvous, because it could write no checkpoint later on."""
     node = "" if state.arrival.serves else node
-    request = ev.DrainRequested(
-        asked.signum, at_once, node, asked.spent_s, asked.evidence, asked.needs_pause
-    )
+    request = ev.DrainRequested(asked.signum, at_once, node, asked.spent_s, asked.evidence)
     return _enqueue(state.with_stop(asked=state.stop.asked or asked, notice=None), request)
 
 

@@ -268,7 +268,7 @@ class StopRequest(NamedTuple):
     Attributes:
         at_s: when the grace period has begun.
         spent_s: the part of it that the script has had, before the leader was told.
-        evidence, needs_pause: see `events.DrainRequested`.
+        evidence: see `events.DrainRequested`.
     """
 
     at_s: float
@@ -276,7 +276,6 @@ class StopRequest(NamedTuple):
     reason: str
     spent_s: float = 0.0
     evidence: str = ""
-    needs_pause: bool = False
 
 
 class NodeStop(Struct, frozen=True):

@@ -43,7 +43,7 @@ def handle_request(draft: DecisionDraft, event: ev.DrainRequested) -> None:
     state, node = draft.state, event.node
     asked = state.drain_requested_nodes | {node}
     by_s = draft.now_s + state.config.grace_s - event.spent_s
-    drain = Drain(event.signum, draft.now_s, by_s, bool(event.signum) or event.needs_pause)
+    drain = Drain(event.signum, draft.now_s, by_s)
     if node in state.release_requests:  # after a signal, the node cannot stay
         draft.set(release_requests=without(state.release_requests, [node]))
     if node in state.nodes:

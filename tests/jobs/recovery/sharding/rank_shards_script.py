@@ -130,7 +130,7 @@ def main(job, args):
     optimizer, scheduler = make_optimizer(args.kind, model, job.rank, job.world_size, strike)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler)
     for step in range(job.step, args.steps):
-        if args.hold and job.generation == 0 and step == 11 + 2 * job.rank:
+        if args.hold and job.generation == 0 and step == 12:
             (args.out / f"held-{job.rank}").touch()
             while True:
                 time.sleep(0.01)
@@ -164,7 +164,7 @@ if __name__ == "__main__":
     parser.add_argument("--out", type=Path)
     parser.add_argument("--steps", type=int, default=NUM_STEPS)
     parser.add_argument("--local-from", type=int, default=NUM_STEPS)
-    parser.add_argument("--hold", action="store_true", help="stop the ranks two steps apart")
+    parser.add_argument("--hold", action="store_true", help="stop the ranks between two averages")
     parser.add_argument("--strike", action="store_true")
     parser.add_argument("--halve", action="store_true", help="after the loop, while rank 1 dies")
     main(parser.parse_args())

@@ -117,7 +117,7 @@ def test_state_that_only_the_optimizer_can_divide(launch) -> None:
 
 @pytest.mark.parametrize("local_from", [0, slow(4)])
 def test_local_sgd(launch, local_from: int) -> None:
-    """The ranks can be several steps apart. With a warm-up, they are replicas at first."""
+    """With a warm-up, the ranks are replicas at first."""
     faults = kills("rank=1,step=7", "rank=0,step=12")
     run = run_job(launch, f"adam --local-from={local_from}", *faults)
     assert run.generations == 3, run.text()
@@ -133,7 +133,7 @@ def test_local_sgd_on_fewer_ranks(launch) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_is_lost_while_the_ranks_are_steps_apart(launcher, etcd, tmp_path: Path) -> None:
+def test_a_node_is_lost_between_two_averages(launcher, etcd, tmp_path: Path) -> None:
     job = Nodes(
         launcher, etcd.endpoint, tmp_path / "out", "adam", "--local-from=0", "--hold",
         script=SCRIPT, options=("--nnodes=2:2", "--memory-checkpoint-every=100"),
