@@ -151,4 +151,4 @@ def test_a_thread_without_a_device_creates_a_context_on_gpu_0(python, other_gpus
 
 def test_the_emulator_stays_small():
     paths = [path for path in Path(emulator.__file__).parent.iterdir() if path.is_file()]
-    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 1450
+    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 1500

@@ -13,6 +13,7 @@
 #include <sys/un.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <cstring>
 #include <map>
@@ -34,6 +35,8 @@ struct ncclComm {
   int num_children;
   ncclComm* parent;  // while this one is split from it
   std::atomic<uint64_t> num_launched, num_done;
+  enum { MILD, ZEROS, STALE, NOISE } garbage = decltype(garbage)(setting("EMULATOR_GARBAGE", MILD));
+  std::map<size_t, std::string> stale;  // what the last collective of each size has gathered
 
   bool has_stopped() const { return is_aborted || is_revoked; }
   bool must_stop() const { return is_aborted || (parent && parent->has_stopped()); }
@@ -69,6 +72,7 @@ bool advance(ncclComm_t comm, Message& message) {
   } else if (moved == 0 || errno != EAGAIN) {
     close(std::exchange(fd, -1));
     comm->has_lost_peer = true;
+    if (comm->garbage && message.direction == SEND) return message.num_bytes = 0, true;
   }
   return moved > 0;
 }
@@ -92,19 +96,24 @@ void exchange(ncclComm_t comm, std::vector<Message> messages) {
       has_moved |= advance(comm, message);
       waits.push_back({comm->sockets[message.peer], short(message.direction)});
     }
-    if (messages.empty() || (comm->must_stop() && !has_moved)) return;
+    if (messages.empty() || (comm->must_stop() && !has_moved)) break;
     if (!has_moved) poll(waits.data(), waits.size(), 1);
   }
+  for (Message& lost : messages)
+    if (comm->garbage == comm->NOISE && lost.direction == RECEIVE)
+      std::generate_n(lost.data, lost.num_bytes, std::mt19937(std::random_device()()));
 }
 
 // Returns the bytes of all ranks, which travel around a ring.
 std::string gather(ncclComm_t comm, const void* own, size_t num_bytes) {
-  std::string all(num_bytes * comm->size, 0);
+  std::string all = comm->stale[num_bytes];
+  all.resize(num_bytes * comm->size);
   auto part = [&](int distance) { return &all[comm->neighbour(distance) * num_bytes]; };
   memcpy(part(0), bytes_of(own), num_bytes);
   for (int hop = 1; hop < comm->size; hop++)
     exchange(comm, {{SEND, comm->neighbour(1), part(1 - hop), num_bytes},
                     {RECEIVE, comm->neighbour(-1), part(-hop), num_bytes}});
+  if (comm->garbage == comm->STALE) comm->stale[num_bytes] = all;
   return all;
 }
 

@@ -367,6 +367,10 @@ cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   usage->num_syncs++;
   return wait_for_stream(stream_of(stream));
 }
+cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void* argument) {
+  NEEDS_CONTEXT;
+  return enqueue(stream, [=] { function(argument); });
+}
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
   NEEDS_CONTEXT;
   auto& stream = stream_of(handle);
