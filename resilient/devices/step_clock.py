@@ -119,6 +119,8 @@ class StepClock:
         self._marks, self._data_ns, self._num_samples = [], 0, 0
         if not self._is_alone and len(self._ended) <= 2 and time.monotonic() >= self._next_s:
             self._begin()
+        else:
+            waits.stop_observing()
         if self._ended and (self._module is None or self._ended[0].marks[-1].query()):
             self._publish(step, self._ended.popleft())
 

@@ -85,11 +85,17 @@ class AllreduceReducer(BackwardHooks):
     def _add_missing(self) -> None:
         """Give zeros to the parameters for which only other replicas have a gradient.
 
-        If no replica has a gradient, it stays None, and the optimizer skips the parameter.
+        If no replica has a gradient, it stays None, and the optimizer skips the parameter. Like
+        DDP, a rank waits for the flags of the others only if it lacks a gradient itself.
         """
         flags = [param.grad is not None for param in self._params]
-        used = torch.tensor(flags, dtype=torch.int32, device="cpu")
-        dist.all_reduce(used, group=self._group)
+        if not flags:
+            return
+        device = local_tensor(self._params[0]).device
+        used = torch.tensor(flags, dtype=torch.int32, device="cpu", pin_memory=device.type != "cpu")
+        dist.all_reduce(used := used.to(device, non_blocking=True), group=self._group)
+        if all(flags):
+            return
         for param, is_used in zip(self._params, used.tolist(), strict=True):
             if is_used and param.grad is None:
                 param.grad = torch.zeros_like(param)

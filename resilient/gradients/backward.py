@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from operator import attrgetter
+from types import NoneType
 
 import torch
 from torch import nn
@@ -74,9 +76,8 @@ class BackwardHooks:
 
     def has_any_of(self, optimizer: torch.optim.Optimizer) -> bool:
         """Return whether the optimizer trains a parameter of this module."""
-        return any(
-            id(param) in self.ids for group in optimizer.param_groups for param in group["params"]
-        )
+        groups = optimizer.param_groups
+        return not all(self.ids.isdisjoint(map(id, group["params"])) for group in groups)
 
     # ------------------------------------------------------------ in the backward pass
 
@@ -114,7 +115,7 @@ class BackwardHooks:
         Raises:
             ConfigError: the script has cleared the gradients of earlier microbatches of this step.
         """
-        if any(param.grad is None for param in self._earlier):
+        if NoneType in map(type, map(attrgetter("grad"), self._earlier)):
             raise ConfigError(
                 "gradients were cleared between the batches of one step, which loses those of the "
                 "batches before: call zero_grad() after optimizer.step()"

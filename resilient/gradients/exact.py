@@ -81,12 +81,14 @@ class _Stack:
         rows: memory for the subtrees. At the end, row 0 gets the sum of the whole tree.
         depth: number of subtrees on the stack.
         num_leaves: number of microbatches in these subtrees.
+        has_all: one of these microbatches had a gradient for each parameter of the module.
     """
 
     def __init__(self) -> None:
         self.rows: list[Flat] = []
         self.depth = 0
         self.num_leaves = 0
+        self.has_all = False
 
 
 class DeterministicReducer(BackwardHooks):
@@ -162,7 +164,7 @@ class DeterministicReducer(BackwardHooks):
         self._reducing.clear()
         for stacks in self._stacks:
             for stack in stacks:
-                stack.depth = stack.num_leaves = 0
+                stack.depth, stack.num_leaves, stack.has_all = 0, 0, False
         if len(batch.microbatches) > 1:
             self._buffers.keep_start()
 
@@ -322,6 +324,7 @@ class DeterministicReducer(BackwardHooks):
             row.flat.zero_()
         else:
             self._fill(bucket, row)
+            stack.has_all |= all(self._seen)
         stack.depth += 1
         for _ in range(self._plan.merges[stack.num_leaves]):
             stack.depth -= 1
@@ -359,7 +362,9 @@ class DeterministicReducer(BackwardHooks):
         elif grads:
             torch._foreach_copy_(views, grads)
             row.data.mul_(self._weight)
-        if bucket.num_flags:
+        if bucket.num_flags and all(self._seen):
+            row.flags.fill_(1)  # a copy from the host would wait for the device
+        elif bucket.num_flags:
             row.flags.copy_(torch.tensor(list(self._seen), dtype=row.flat.dtype))
 
     # ------------------------------------------------------------ between the ranks
@@ -473,14 +478,15 @@ class DeterministicReducer(BackwardHooks):
 
         If no microbatch had a gradient for a parameter, its older gradient does not change.
         """
-        used = stacks[-1].rows[0].flags.tolist()
+        has_all = stacks[-1].has_all
+        used = [] if has_all else stacks[-1].rows[0].flags.tolist()  # this waits for the device
         with torch.no_grad():
             for bucket, stack in zip(self._buckets, stacks, strict=True):
                 for i, index in enumerate(bucket.indices):
                     param, total = bucket.params[i], stack.rows[0].views[i]
                     had_any = index in self._base
                     base = self._base.pop(index, None)
-                    if used[index]:
+                    if has_all or used[index]:
                         param.grad = total if base is None else total.add_(base)
                     elif had_any:
                         param.grad = torch.zeros_like(param) if base is None else base

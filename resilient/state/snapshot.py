@@ -9,16 +9,17 @@ copied.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import get_args
+from operator import attrgetter, eq, methodcaller
+from typing import Any, get_args
 
 import torch
 from torch import Tensor
 
 from resilient.state.boxes import Box
 from resilient.state.manifest import Entry, Kind, Metadata
-from resilient.torch_private.tensors import local_tensor
+from resilient.torch_private.tensors import local_tensor, local_tensors
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
@@ -159,34 +160,42 @@ class BufferCopies:
 
     def __init__(self) -> None:
         self._copies: Tensors = {}
+        self._forms: list[Any] = []  # of the last sources
+        self._groups: list[tuple[list[Tensor], list[int]]] = []  # copies, and their positions
 
     def take(self, tensors: Tensors, *, is_apart: bool = False) -> Tensors:
-        """Return copies of the buffers.
+        """Return copies of the buffers. Python loops over them only if one has another form.
 
         Args:
             is_apart: the last result stays valid, and no later call overwrites this one.
         """
-        sources = {key: local_of(tensor) for key, tensor in tensors.items()}
         if is_apart:
-            return {key: source.clone() for key, source in sources.items()}
-        # Memory that does not fit any more is freed first.
-        self._copies = {
-            key: copy
-            for key, copy in self._copies.items()
-            if key in sources and _form_of(copy) == _form_of(sources[key])
-        }
-        # On a device, one kernel copies many tensors, if they have the same type.
-        groups: dict[tuple[torch.device, torch.dtype], list[str]] = {}
-        for key, copy in self._copies.items():
-            groups.setdefault((copy.device, copy.dtype), []).append(key)
-        for keys in groups.values():
-            torch._foreach_copy_([self._copies[k] for k in keys], [sources[k] for k in keys])
-        self._copies = {
-            key: self._copies[key] if key in self._copies else source.clone()
-            for key, source in sources.items()
-        }
+            return {key: local_of(tensor).clone() for key, tensor in tensors.items()}
+        sources = local_tensors(tensors.values())
+        forms = _forms_of(tensors, sources)
+        if len(sources) != len(self._forms) or not all(map(eq, forms, self._forms)):
+            self._allocate(tensors, sources)
+        for copies, positions in self._groups:
+            with torch.no_grad():
+                torch._foreach_copy_(copies, list(map(sources.__getitem__, positions)))
         return dict(self._copies)
 
+    def _allocate(self, tensors: Tensors, sources: list[Tensor]) -> None:
+        forms = list(_forms_of(tensors, sources))
+        # Memory that does not fit any more is freed first.
+        kept = {key: self._copies[key] for key, *_ in {*forms}.intersection(self._forms)}
+        self._copies, self._forms, self._groups = {}, [], []
+        # On a device, one kernel copies many tensors, if they have the same type.
+        groups: dict[tuple[torch.device, torch.dtype], tuple[list[Tensor], list[int]]] = {}
+        for position, (key, source) in enumerate(zip(tensors, sources, strict=True)):
+            copy = self._copies[key] = kept[key] if key in kept else source.detach().clone()
+            copies, positions = groups.setdefault((copy.device, copy.dtype), ([], []))
+            copies.append(copy)
+            positions.append(position)
+        self._forms, self._groups = forms, list(groups.values())
 
-def _form_of(tensor: Tensor) -> tuple[object, ...]:
-    return tensor.shape, tensor.dtype, tensor.device, tensor.stride()
+
+def _forms_of(tensors: Tensors, sources: list[Tensor]) -> Iterator[Any]:
+    """Yield the key, the form and the strides of each source."""
+    forms = map(attrgetter("shape", "dtype", "device"), sources)
+    return zip(tensors, forms, map(methodcaller("stride"), sources), strict=True)

@@ -6,8 +6,9 @@ from __future__ import annotations
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from itertools import repeat
 from operator import attrgetter
 from types import CellType
 from typing import Any
@@ -57,6 +58,11 @@ def local_tensor(tensor: Any) -> Any:
     returns the same object each time.
     """
     return getattr(tensor, "_local_tensor", tensor)
+
+
+def local_tensors(tensors: Collection[Any]) -> list[Any]:
+    """Return the `local_tensor` of each tensor, without a loop in Python."""
+    return list(map(getattr, tensors, repeat("_local_tensor"), tensors))
 
 
 def with_local_tensor(like: Any, local: Tensor) -> Any:
@@ -162,9 +168,8 @@ def _bare_paths(top: nn.Module, path: str) -> dict[str, str]:
     return paths
 
 
-def module_buffers(module: nn.Module) -> dict[str, Tensor | None]:
-    """Return the dictionary in which the module itself, without its children, has its buffers."""
-    return module._buffers
+module_buffers: Callable[[nn.Module], dict[str, Tensor | None]] = attrgetter("_buffers")
+"""Return the dictionary in which the module itself, without its children, has its buffers."""
 
 
 def module_dicts(module: nn.Module) -> tuple[dict[str, Any], dict[str, Any]]:

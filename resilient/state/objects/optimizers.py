@@ -739,16 +739,15 @@ class KeptGradients(Replicated):
 
     def _flags_of(self, optimizer: Optimizer) -> bytes:
         grads = [param.grad for group in optimizer.param_groups for param in group["params"]]
-        marks = [vars(grad) for grad in grads if grad is not None]
+        if not (marks := [vars(grad) for grad in grads if grad is not None]):
+            return bytes(len(grads))
         # A script that drops its gradients at the beginning of a step needs no zeros. A mark shows
         # this, because `Module.to` cannot swap a gradient to which a weak reference exists.
-        is_kept = id(optimizer) not in self._marked or any("_was_committed" in m for m in marks)
+        is_kept = id(optimizer) not in self._marked or "_was_committed" in chain(*marks)
         for mark in marks:
             mark["_was_committed"] = True
-            self._marked.add(id(optimizer))
-        if not (marks and is_kept):
-            return bytes(len(grads))
-        return bytes(grad is not None and not grad.is_sparse for grad in grads)
+        self._marked.add(id(optimizer))
+        return bytes([is_kept and grad is not None and not grad.is_sparse for grad in grads])
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for param, is_kept in zip(self._params(), state["are_kept"], strict=False):

@@ -43,6 +43,7 @@ from resilient.torch_private.tensors import (
     init_scale,
     is_dtensor,
     local_tensor,
+    module_buffers,
     runs_step_hooks,
     scaler_state,
 )
@@ -418,8 +419,11 @@ class ProtectedObjects:
 
     def read_buffers(self) -> Tensors:
         """Return the current buffers, without copying them."""
-        found = ((key, slot.get()) for key, slot in self._buffers.items())
-        return {key: tensor for key, tensor in found if tensor is not None}
+        return {
+            key: tensor
+            for key, (owner, attribute) in self._buffers.items()
+            if (tensor := module_buffers(owner).get(attribute)) is not None
+        }
 
     # ------------------------------------------------------------ writing
 
