@@ -49,8 +49,8 @@ def assert_stops(start, place: str, step: int, expected: int) -> None:
     assert "lost, because" not in run.stderr and "does not run again" not in run.stderr, run.text()
 
 
-def test_a_stop_completes_the_step_that_one_shard_has_begun(start):
-    assert_stops(start, "unheard", 4, expected=5)
+def test_no_shard_makes_a_step_before_which_another_one_pauses(start):
+    assert_stops(start, "unheard", 4, expected=4)
 
 
 def test_a_stop_by_the_script_waits_for_the_commit_of_each_shard(start):

@@ -1,8 +1,8 @@
 """Trains with ZeRO, whose optimizer has a collective, and stops its job at a place of a step.
 
 `--stop PLACE` sends SIGTERM to all processes of the job, as Slurm does. Both ranks then wait
-there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 in
-its optimizer. With "script", rank 0 calls `job.stop()`, and rank 1 is late for its commit.
+there until they have heard of it. With "unheard", rank 0 waits before its optimizer, and rank 1 at
+its vote. With "script", rank 0 calls `job.stop()`, and rank 1 is late for its commit.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import os
 import signal
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,11 +55,18 @@ def reach(job: resilient.Job, *places: str) -> None:
     wait_for_both("heard")
 
 
+def call_before(job: resilient.Job, method: str, call: Callable[[], None]) -> None:
+    """Put a call before this method of `Votes`."""
+    below = getattr(votes := job._call.steps.votes, method)
+    setattr(votes, method, lambda **options: call() or below(**options))
+
+
 def stop_before_other_commit(job: resilient.Job) -> None:
     if job.rank == 0:
+        call_before(job, "wait_for_cast", (ARGS.out / "waits").touch)
         job.stop()
     else:
-        wait_at_gate(lambda: must_leave(job))
+        wait_at_gate(lambda: must_leave(job) or (ARGS.out / "waits").exists())
         job.log(loss=0.0)  # it notices an abort
 
 
@@ -76,8 +84,9 @@ def main(job: resilient.Job) -> None:
     torch.manual_seed(0)
     model = DDP(torch.nn.Sequential(*(torch.nn.Linear(8, 8) for _ in range(4))))
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
-    inside = "optimizer", "stuck", *["unheard"] * job.rank
-    optimizer.optim.register_step_post_hook(lambda *_: reach(job, *inside))
+    if job.rank == 1:
+        call_before(job, "before_optimizer", lambda: reach(job, "unheard"))
+    optimizer.optim.register_step_post_hook(lambda *_: reach(job, "optimizer", "stuck"))
     loader = job.loader(DataLoader(DATA, 2, sampler=DistributedSampler(DATA), num_workers=1))
     job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(2):
