@@ -387,7 +387,7 @@ class Stream:
             self._splitter,
             Cut(division.num_shards, division.batch_size, collates=not self._joins),
             division.seed,
-            num_kept=2 * division.accumulate + 1,  # a fault can return to the step before
+            num_kept=3 * division.accumulate + 1,  # the step before, and a provisional one
             save_every=self._state_every * division.accumulate,
             hooks=self._hooks,
         )

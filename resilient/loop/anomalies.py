@@ -119,6 +119,7 @@ class Anomalies:
 
     def roll_back(self, num_steps: int, skip: range | None) -> None:
         """See `Job.roll_back`."""
+        self._steps.settle()  # the request is written to disk
         step, skipped = self._steps.step, self._protected.skipped
         if isinstance(self._context.client, NoAgent):
             self._roll_backs.refuse(step, "start the script with resilient-run")

@@ -716,6 +716,7 @@ class TrainCall:
 
     def finish(self) -> None:
         """Commit the last step after the train function has returned, and wait for the device."""
+        self.steps.settle()
         self.result.begin_return()
         self.epochs.finish()
         self.steps.end_step()

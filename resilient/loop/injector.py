@@ -91,6 +91,11 @@ class Injector:
             if injection.at == point:
                 time.sleep(_SLOW_S if injection.seconds is None else injection.seconds)
 
+    def is_due(self, point: str, step: int) -> bool:
+        """Return whether `reached` may cause a fault now."""
+        place = {"rank": self._rank, "step": step, "generation": self._generation}
+        return any(injection.matches(point, **place) for _, injection in self._armed)
+
     def reached_loop(self, step: int) -> None:
         """Cause the faults of the machine before the first step of a loop without a loader. Such a
         loop reaches the point "batch" only after each step, but a broken machine makes none."""

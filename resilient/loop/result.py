@@ -104,6 +104,8 @@ class Result:
 
     def _keep(self, *, is_sure: bool) -> None:
         steps = self._steps
+        if self._protected.context.checkpoint_directory is not None:
+            steps.settle()
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_in_once
         self._protected.result.keep(is_committed=not is_open, is_sure=is_sure)
 

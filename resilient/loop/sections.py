@@ -158,6 +158,8 @@ class Sections:
         self, name: str, timeout_s: float | None = None, *, may_write: bool = True
     ) -> Section:
         """Begin a section; see `Section`."""
+        if name != AFTER_BATCHES:  # else `Steps` has done this, before it has changed its phase
+            self._context.protected.context.settle()
         self._has_begun_one = True
         return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 

@@ -15,6 +15,17 @@ votes of all ranks; see votes.py. So the ranks are at most one step apart, and a
 gets the state from one that is ahead. Only its own small state is missing there. Each rank
 therefore records this state before it votes.
 
+**On a GPU, a commit can be provisional.** If the verdict of the vote gates the optimizers, the host
+commits the step before the device has made it, and keeps the commit before. `settle` waits for the
+verdict. It confirms the step, or returns to the step before. A usual step calls it before its own
+vote, when the device has a whole step queued. So only one step is ever provisional, and the
+confirmed steps of the ranks differ by one at most. But a rank may have read two batches beyond the
+step to which it returns.
+
+**Nothing provisional leaves the process as a fact.** The agent hears of a step only in `_confirm`.
+All other ways out begin with `settle`: a copy (`RankContext.settle`), a section, a finding, a scan
+or a comparison (`check_finite`), an end of the loop, and a save of the script (`_guard_saves`).
+
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
 the step before. The last batch is repeated, which sets variables such as `loss` again, and changes
@@ -49,8 +60,10 @@ from __future__ import annotations
 
 import enum
 import functools
+import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 import torch
@@ -89,6 +102,9 @@ MAX_BATCHES_IN_STEP = 300
 _ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a connection was lost. It usually comes within
 milliseconds."""
+
+_VERDICT_WAIT_S, _POLL_S = 10.0, 0.001
+"""How long an error of the script waits for the verdict of the step before."""
 
 OwnFinding = Anomaly | FirstResult | Rereading | Mismatch | ConfigError
 """A reason to leave the generation that a rank has found in its numbers."""
@@ -204,6 +220,8 @@ class Steps:
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
+        self._is_provisional = False  # `_confirm` has not followed the newest commit
+        self._guarded_thread = 0  # see `_guard_saves`
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
         self._num_extensions = 0  # see MAX_BATCHES_IN_STEP
         self._has_left_out = False  # the script has not trained on a batch of this epoch
@@ -299,6 +317,8 @@ class Steps:
     def leave_with(self, finding: OwnFinding | None) -> None:
         """Leave the generation if there is a finding, now or from before. Each later `check` raises
         the exception again, because the script or a generator may swallow it."""
+        if finding is not None:
+            self.settle()  # wrong collectives may have caused it
         self.finding = self.finding or finding
         if self.finding is not None:
             self.check()
@@ -312,6 +332,7 @@ class Steps:
             votes: wait until all shards are known to be finite. False: the caller waits for all
                 ranks next, which shows the same.
         """
+        self.settle()
         for check in self.finite_checks:
             check(votes)
 
@@ -328,7 +349,13 @@ class Steps:
 
     def reached(self, point: str) -> None:
         """Cause the faults that are to be injected at this point."""
-        self._context.injector.reached(point, self.step, self._protected)
+        injector = self._context.injector
+        if point in injector.points and injector.is_due(point, self.step):
+            self.settle()  # the fault must find the device at this point, too
+            if self._device.type != "cpu" and not is_capturing(self._device):
+                torch.accelerator.current_stream(self._device).synchronize()
+                self.settle()
+        injector.reached(point, self.step, self._protected)
 
     # ------------------------------------------------------------ the beginning and the end
 
@@ -367,6 +394,10 @@ class Steps:
         has_peers = self._generation_context.world_size > 1
         if (has_peers or self._context.exact) and self.rounds is None:
             self._watch_scalers()
+        self._protected.context.settle = self.settle
+        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
+        if has_peers and self._device.type != "cpu" and any(group.get("fused") for group in groups):
+            self._guard_saves()
         points = self._context.injector.points
         for optimizer in self.optimizers:
             if self._protected.skipped.steps:
@@ -380,6 +411,23 @@ class Steps:
         self._context.client.call_at_abort(self._leave_step_early)
         self._context.client.pauses_after_commit = not self.optimizers or self.rounds is not None
         self._report_restored()
+
+    def _guard_saves(self) -> None:
+        """Let the script wait for the verdict before it saves weights that may lack their update.
+
+        Another rank may confirm this step, and the job would then never write the file again.
+        """
+
+        def save(below: Any, *args: Any, **kwargs: Any) -> Any:
+            is_open = self._protected.context.verdict is not None
+            # A data worker is a fork, and has another native id.
+            if is_open and threading.get_native_id() == self._guarded_thread:
+                self.settle()
+            return below(*args, **kwargs)
+
+        self._guarded_thread = threading.get_native_id()
+        patch(torch, "save", around(save), until=self._patches)
+        patch(torch.nn.Module, "state_dict", around(save), until=self._patches)
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
         """Let `optimizer.step()` run only its hooks and its closure in a skipped step.
@@ -504,6 +552,7 @@ class Steps:
 
     def _keep_rank_state(self) -> None:
         """Record the small state of this rank, because its vote lets others commit the step."""
+        self.settle()
         if self.is_protected and self.phase is not StepPhase.HELD:
             self._protected.rank_state.keep(self._context.step + 1)
 
@@ -579,11 +628,13 @@ class Steps:
 
     def request_stop(self) -> None:
         """Ask for the end of the job between two steps, as soon as all ranks have committed."""
+        self.settle()
         self.votes.wait_for_cast()
         self._context.client.send(ev.DrainRequested(0))
 
     def _pause(self) -> None:
         """Abort the generation, as soon as no other rank needs this one for its commit."""
+        self.settle()
         self.votes.wait_for_cast()
         if self._device.type != "cpu":  # the gradients of the other ranks may not be there yet
             torch.accelerator.synchronize(self._device)
@@ -745,22 +796,24 @@ class Steps:
         is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
         is_first = step == 1 or (is_initial and not self.has_committed)
         if (is_first or self._protected.replicas.must_compare) and not is_held:
+            self.settle()
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()
-        with self.votes.committing():
-            self._protected.commit(step)
+        self._settle_if_known()
+        thread, self._guarded_thread = self._guarded_thread, 0  # a commit calls `state_dict`, too
+        try:
+            with self.votes.committing():
+                self._protected.commit(step)
+                context.step, self._is_provisional = step, True
+        finally:
+            self._guarded_thread = thread
         if is_held:
             self._move(StepPhase.STEPPING)
-        # If an error has interrupted a section, the script has handled it.
-        context.step, context.interrupted_section_step = step, -1
-        context.page.commit(step)
+        context.page.progress()
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
-        report_step = self._generation_context.resume_point.report_step
-        if not self.has_committed or step in (report_step, self._protected.context.probation_end):
-            generation = self._generation_context.generation
-            context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
+        self._settle_if_known()
         if not self.has_committed:
             self.has_committed = True
             if self._generation_context.local_rank == 0:
@@ -770,10 +823,66 @@ class Steps:
         if self._is_asked_to_pause and (not self.optimizers or self.rounds is not None):
             self._pause()  # `_prepare_step` never runs
 
+    # ------------------------------------------------------------ the verdict of a step
+
+    def settle(self) -> None:
+        """Wait until nothing is provisional. This waits for no work after the newest vote.
+
+        Raises:
+            Interrupted: the verdict is bad. Each later call raises it again.
+        """
+        if not self.try_settle():
+            generation = self._generation_context.generation
+            self._context.client.wait_abort(generation, _ABORT_WAIT_S)
+            raise Interrupted(f"generation {generation} has ended")
+
+    def try_settle(self) -> bool:
+        """Do the work of `settle`, and return whether the verdict is good."""
+        context, is_good = self._context, self._protected.settle()
+        was_provisional, self._is_provisional = self._is_provisional, False
+        if was_provisional and is_good:
+            self._confirm(context.step)
+        elif was_provisional:
+            context.step -= 1
+        return is_good
+
+    def _settle_if_known(self) -> None:
+        if (verdict := self._protected.context.verdict) is None or verdict.poll() is not None:
+            self.settle()
+
+    def _confirm(self, step: int) -> None:
+        """Tell the agent that this rank has the step."""
+        context, point = self._context, self._generation_context.resume_point
+        context.interrupted_section_step = -1  # the script has handled the error of this section
+        context.page.commit(step)
+        awaited = point.report_step, self._protected.context.probation_end
+        if not self.has_committed or step in awaited:
+            generation = self._generation_context.generation
+            context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
+
+    def wait_before_abort(self) -> None:
+        """Let the device reach the newest vote, because the script has raised an error after it.
+
+        An abort would spoil this vote, and the error would seem to belong to the step before. If
+        the verdict is bad, wrong values may have caused the error, and the job's abort is near.
+        """
+        client, generation = self._context.client, self._generation_context.generation
+        verdict, deadline_s = self._protected.context.verdict, time.monotonic() + _VERDICT_WAIT_S
+        with suppress(RuntimeError):  # the device is lost
+            while verdict is not None and not verdict.poll() and time.monotonic() < deadline_s:
+                if client.wait_abort(generation, _POLL_S):
+                    return
+
+    def settle_after_abort(self) -> None:
+        """Find out which step this rank has, after its train function has ended with an error."""
+        self._guarded_thread = 0
+        self.try_settle()
+
     # ------------------------------------------------------------ epochs
 
     def begin_epoch(self) -> None:
         """Handle the beginning of the code before the batches of an epoch."""
+        self.settle()
         self._move(StepPhase.BEFORE_BATCHES)
 
     def begin_batches(self) -> None:
@@ -813,6 +922,7 @@ class Steps:
         if self.is_made:
             self._hold()
             return
+        self.settle()
         self._move(StepPhase.AMENDING)
         self.pending.clear()
         self._after_batches = self.sections.begin(AFTER_BATCHES)
@@ -823,6 +933,7 @@ class Steps:
         try:
             self.votes.before_optimizer()  # if no optimizer has stepped
             self._close_step()
+            self.settle()
         finally:
             self._move(StepPhase.HELD)  # even after an error, the step must not be committed now
             self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)

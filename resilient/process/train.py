@@ -489,6 +489,15 @@ def outlast_preamble(error: Exception) -> None:
         client.restore_signals()
 
 
+def _abort_collectives(call: TrainCall | None, error: BaseException) -> None:
+    """Free the device after an error, because it may wait for a rank that is dead."""
+    if call is not None and call.context.protected.context.verdict is not None:
+        is_own = not failure.is_in_collective(error, call.steps.has_lost_connection)
+        if is_own and not isinstance(error, Interrupted):
+            call.steps.wait_before_abort()
+    nccl.aborts.begin()
+
+
 class _Worker:
     """The training thread of a process that has an agent. It carries out the agent's orders."""
 
@@ -692,9 +701,7 @@ class _Worker:
                 self._call(call)
             call.finish()
         except BaseException as error:
-            # The following lines may wait for the device. Without an abort, the device may wait for
-            # a rank that is dead.
-            nccl.aborts.begin()
+            _abort_collectives(call, error)
             # The error of a service may be about its own GPU, so only our device is asked then.
             harm = harm_of(Exception() if service_of(error) else error, context.device)
             is_early = call is None or not call.steps.is_protected
@@ -942,7 +949,7 @@ class _Worker:
             self._end_process(start, failure.describe(error, harm, batch=batch), error)
         if harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
-        state_copies = self._find_state_copies(start)
+        state_copies = self._find_state_copies(start, call)
         context.protected.rank_state.end_sending()
         context.injector.reached("stopping", context.step)
         report: wire.Message
@@ -1015,12 +1022,16 @@ class _Worker:
                 return ErrorInfo("", "", rereading=finding)
         return ErrorInfo("", "", anomaly=finding)
 
-    def _find_state_copies(self, start: wire.Start) -> tuple[StateCopy, ...]:
+    def _find_state_copies(
+        self, start: wire.Start, call: TrainCall | None
+    ) -> tuple[StateCopy, ...]:
         """Return the copies of the state that this process has after a fault.
 
         This reads the state, so it can meet an error of the device.
         """
         try:
+            if call is not None:
+                call.steps.settle_after_abort()
             self._context.protected.live.distrust(nccl.unconfirmed)
             nccl.unconfirmed.clear()
             return self._context.protected.state_copies()
@@ -1038,7 +1049,8 @@ class _Worker:
         The device answers every further call with an error. So the state on the device cannot be
         read any more, and the process groups cannot be destroyed.
         """
-        step, persisted = self._context.step, self._persisted_step()
+        step = self._context.step - self._context.protected.live.is_provisional
+        persisted = self._persisted_step()
         if info.harm is Harm.HARDWARE:
             self._distrust_arenas()
         self._context.protected.rank_state.end_sending()

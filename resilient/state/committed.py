@@ -105,19 +105,20 @@ class KnownWrites(Replicated):
     Attributes:
         early: how much the script changes between a commit and the next optimizer step.
         before_batches: how much the code before the batches of an epoch writes to.
+        late: 1 if the script has written after an optimizer step; see keeping/late_writes.py.
     """
 
     NAME = "job.writes"
 
     def __init__(self) -> None:
-        self.early = self.before_batches = NOTHING
+        self.early = self.before_batches = self.late = NOTHING
 
-    def learn(self, early: int = NOTHING, before_batches: int = NOTHING) -> None:
-        self.early = max(self.early, early)
+    def learn(self, early: int = NOTHING, before_batches: int = NOTHING, late: int = 0) -> None:
+        self.early, self.late = max(self.early, early), max(self.late, int(late))
         self.before_batches = max(self.before_batches, before_batches)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"early": self.early, "before_batches": self.before_batches}
+        return {"early": self.early, "before_batches": self.before_batches, "late": self.late}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.learn(state["early"], state["before_batches"])
+        self.learn(**state)

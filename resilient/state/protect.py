@@ -166,13 +166,18 @@ class Protected:
             registry.optimizers,
         )
         options = self.context.own_options(copy_every, needs_first_weights)
+        options = options._replace(late_writes=self.live.known_writes.late)
         resumption = self._resumption
         registry, restoration = resumption.load(registry, place, options, predecessor, confirm)
 
+        self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
+        self._name_withheld_step(resume_point.step)
         self.live.adopt(registry, restoration.placement, resume_point.step)
         for optimizer in () if self.live.keeps_copy else registry.hooked:
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
-            self._hooks.append(optimizer.register_step_post_hook(self.live.count_step))
+            self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
+            hooks: Any = hook.hooks_dict_ref()
+            hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
         self.disk.enter(resume_point)
         if resume_point.is_start:
             self.changes.read_restored()
@@ -184,6 +189,16 @@ class Protected:
         self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
         self.replicas.compare_owners()
         return resume_point.step
+
+    def _name_withheld_step(self, step: int) -> None:
+        """Say if the script has run on with old weights, in a step that the job does not repeat."""
+        if self.live.withheld_step == step:
+            self.context.note(
+                f"rank {self.context.rank} has gone on after optimizer.step() of step {step - 1} "
+                "without this update, and the step is not repeated. The training is exact, and so "
+                "are state_dict() and torch.save(). What else the script has written there may be "
+                "wrong: pass such code to job.every()"
+            )
 
     def _before_step(self, *_: Any) -> None:
         self.live.begin_change()
@@ -205,6 +220,8 @@ class Protected:
         """
         if self.live.registry is None:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
+        if self.live.keeps_copy or self.result.is_returning:
+            self.context.settle()  # this commit could not be taken back
         self.replicas.drop_unused()
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.replay.begin_batches()  # an epoch may have no batches
@@ -214,12 +231,25 @@ class Protected:
         self.replicas.name_left_out()
         self._sealing.seal()
 
+    def settle(self) -> bool:
+        """Wait for the newest verdict, and confirm the step that depends on it, or take it back.
+
+        Returns:
+            Whether the verdict is good. A bad one stays until the next generation begins.
+        """
+        self.live.settle()
+        if (verdict := self.context.verdict) is not None and not verdict.wait():
+            return False
+        self.context.verdict = None
+        return True
+
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, and leave the generation.
 
         It also releases the user's objects, which may keep the process groups of the generation
         open.
         """
+        self.settle()
         if self.live.committed is not None and self.context.withholds(self.live.committed.step):
             self.sources.give_up()
         if (committed := self.live.committed) is not None:
@@ -232,6 +262,7 @@ class Protected:
         copies, in_memory = self.sources.describe()
         if committed is not None and committed.is_dirty:
             self.context.unseal()
+            self.live.known_writes.learn(late=self.live.withheld_step == committed.step + 1)
         directory = self.context.checkpoint_directory
         if directory is not None and (copies or in_memory):
             self.rank_state.leave(checkpoint_writer, directory, in_memory, self._resumption.loaded)

@@ -19,11 +19,17 @@ from torch import Tensor
 
 from resilient.state.boxes import Box
 from resilient.state.manifest import Entry, Kind, Metadata
+from resilient.state.verdict import Verdict
 from resilient.torch_private.tensors import local_tensor, local_tensors
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 Tensors = dict[str, Tensor]
+
+MAX_DOUBLED_BYTES = 1 << 20
+"""A larger buffer has only one copy, also at a provisional commit."""
+
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass
@@ -156,17 +162,22 @@ class BufferCopies:
 
     Each commit copies every buffer, also a constant one. To know that it is unchanged, the commit
     would have to read it anyway, and to wait for the device; see watch.py.
+
+    A provisional commit must keep the copies of the commit before. Small buffers have a second set
+    for this. A full GPU has no room for that of a large one, so its copy is gated like an update.
     """
 
     def __init__(self) -> None:
-        self._copies: Tensors = {}
         self._forms: list[Any] = []  # of the last sources
-        self._groups: list[tuple[list[Tensor], list[int]]] = []  # copies, and their positions
+        self._sets = [_CopySet({})]  # the newest one first
 
-    def take(self, tensors: Tensors, *, is_apart: bool = False) -> Tensors:
-        """Return copies of the buffers. Python loops over them only if one has another form.
+    def take(
+        self, tensors: Tensors, verdict: Verdict | None = None, *, is_apart: bool = False
+    ) -> Tensors:
+        """Return copies of the buffers. Python loops over small ones only if a form has changed.
 
         Args:
+            verdict: if it is bad, the last result stays valid, and this one is not.
             is_apart: the last result stays valid, and no later call overwrites this one.
         """
         if is_apart:
@@ -175,24 +186,62 @@ class BufferCopies:
         forms = _forms_of(tensors, sources)
         if len(sources) != len(self._forms) or not all(map(eq, forms, self._forms)):
             self._allocate(tensors, sources)
-        for copies, positions in self._groups:
-            with torch.no_grad():
-                torch._foreach_copy_(copies, list(map(sources.__getitem__, positions)))
-        return dict(self._copies)
+        if verdict is not None:
+            if len(self._sets) == 1:
+                self._sets.append(self._sets[0].doubled())
+            self._sets.reverse()
+        if sources:
+            self._sets[0].fill(sources, verdict)
+        return dict(self._sets[0].copies)
 
     def _allocate(self, tensors: Tensors, sources: list[Tensor]) -> None:
         forms = list(_forms_of(tensors, sources))
         # Memory that does not fit any more is freed first.
-        kept = {key: self._copies[key] for key, *_ in {*forms}.intersection(self._forms)}
-        self._copies, self._forms, self._groups = {}, [], []
+        kept = {key: self._sets[0].copies[key] for key, *_ in {*forms}.intersection(self._forms)}
+        self._forms, self._sets = [], [_CopySet({})]
+        pairs = zip(tensors, sources, strict=True)
+        copies = {key: kept[key] if key in kept else new.detach().clone() for key, new in pairs}
+        self._forms, self._sets = forms, [_CopySet(copies)]
+
+
+class _CopySet:
+    """The memory for one copy of each buffer."""
+
+    def __init__(self, copies: Tensors) -> None:
+        self.copies = copies
+        self._large: dict[str, int] = {}  # their positions
         # On a device, one kernel copies many tensors, if they have the same type.
-        groups: dict[tuple[torch.device, torch.dtype], tuple[list[Tensor], list[int]]] = {}
-        for position, (key, source) in enumerate(zip(tensors, sources, strict=True)):
-            copy = self._copies[key] = kept[key] if key in kept else source.detach().clone()
-            copies, positions = groups.setdefault((copy.device, copy.dtype), ([], []))
-            copies.append(copy)
-            positions.append(position)
-        self._forms, self._groups = forms, list(groups.values())
+        self._groups: dict[tuple[torch.device, torch.dtype], tuple[list[Tensor], list[int]]] = {}
+        for position, (key, copy) in enumerate(copies.items()):
+            if copy.numel() * copy.element_size() > MAX_DOUBLED_BYTES:
+                self._large[key] = position
+            else:
+                group, positions = self._groups.setdefault((copy.device, copy.dtype), ([], []))
+                group.append(copy)
+                positions.append(position)
+
+    def doubled(self) -> _CopySet:
+        """Return a set that shares only the large copies with this one."""
+        copies = self.copies.items()
+        return _CopySet({key: old if key in self._large else old.clone() for key, old in copies})
+
+    def fill(self, sources: list[Tensor], verdict: Verdict | None) -> None:
+        with torch.no_grad():
+            for group, positions in self._groups.values():
+                torch._foreach_copy_(group, list(map(sources.__getitem__, positions)))
+            for key, position in self._large.items():
+                _copy_if_good(self.copies[key], sources[position], verdict)
+
+
+def _copy_if_good(copy: Tensor, source: Tensor, verdict: Verdict | None) -> None:
+    """Copy a tensor unless the verdict is bad. A plain tensor on its device needs no wait."""
+    is_plain = type(copy) is Tensor and copy.layout is torch.strided
+    is_plain &= not (copy.is_quantized or source.is_conj() or source.is_neg())
+    if verdict is not None and is_plain and copy.device == verdict.on_device.device:
+        bits = copy.view(_INTEGERS.get(copy.element_size(), copy.dtype))  # `where` lacks some types
+        torch.where(verdict.on_device.bool(), source.view(bits.dtype), bits, out=bits)
+    elif verdict is None or verdict.wait():
+        copy.copy_(source)
 
 
 def _forms_of(tensors: Tensors, sources: list[Tensor]) -> Iterator[Any]:

@@ -19,7 +19,7 @@ from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoint
 from resilient.state.verdict import Verdict
 
 
-def _no_group() -> None:
+def _nothing() -> None:
     return None
 
 
@@ -44,7 +44,8 @@ class RankContext:
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         probation_end: see `Probation.end_step`. It is 0 without a probation.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
-            confirmed. The loop sets it, and it stays until the next generation begins.
+            confirmed. The loop sets it, and `Protected.settle` clears a good one.
+        settle: is `Steps.settle` while the loop runs. The parts call it before a step leaves them.
     """
 
     page: Page | None
@@ -62,18 +63,19 @@ class RankContext:
     world_size: int = 1
     node: int = 0
     rack: int = 0
-    group: Callable[[], Any] = _no_group
+    group: Callable[[], Any] = _nothing
     options: Sequence[RankOptions] = ()
     places: Sequence[tuple[int, int]] = ()
     has_replicas: bool = False
     is_mostly_frozen: bool = False
     probation_end: int = 0
     verdict: Verdict | None = None
+    settle: Callable[[], None] = _nothing
 
     def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
-        self.group = _no_group if group is None else weakref.ref(group)
+        self.group = _nothing if group is None else weakref.ref(group)
         self.probation_end = resume_point.probation.end_step if resume_point.probation else 0
         self.verdict = None
 
@@ -83,7 +85,7 @@ class RankContext:
         return step < self.probation_end
 
     def release(self) -> None:
-        self.group = _no_group
+        self.group = self.settle = _nothing
 
     def own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
         """Return the options of this process, for the other ranks."""

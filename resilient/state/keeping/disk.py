@@ -86,6 +86,7 @@ class DiskSaver:
         Args:
             lists: also find the newest step on disk. The ranks then wait for the storage.
         """
+        self._context.settle()
         on_disk = 0
         if lists and self._publishes and not self._is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):

@@ -4,6 +4,8 @@ The tensor state (parameters and optimizer state) is kept by reference; see comm
 copy is the memory checkpoint, except with `keeps_copy`. The metadata, such as buffers, schedulers
 and the position in the data, is copied at each commit. The small state that may differ between the
 ranks is kept for each rank; see rank_state.py.
+
+While the host does not know the verdict of a step, the commit before stays, too; see `settle`.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
 from operator import is_
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from msgspec import structs
@@ -24,6 +26,7 @@ from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.state.encoding import encode
 from resilient.state.fingerprint import checksum, digest_of
 from resilient.state.keeping.context import RankContext
+from resilient.state.keeping.late_writes import LateWrites
 from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
 from resilient.state.objects.optimizers import undivided_values
@@ -40,6 +43,7 @@ from resilient.state.small.rank_state import (
     with_digest,
 )
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.state.verdict import Verdict
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
@@ -47,6 +51,17 @@ from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, 
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
 modules create their tensors in these steps."""
+
+
+class _OpenStep(NamedTuple):
+    """A step that has begun to change the state, and whose verdict the host has not read.
+
+    Attributes:
+        before: the commit to which a bad verdict returns. None: no gate has protected it.
+    """
+
+    verdict: Verdict
+    before: CommittedState | None
 
 
 class LiveState:
@@ -58,6 +73,7 @@ class LiveState:
         rank_state: the small state of this rank.
         registry: the objects of the current generation. It is None between two generations.
         num_commits: in the current generation.
+        withheld_step: the step whose update the gate has withheld in the last generation, or -1.
     """
 
     def __init__(self, context: RankContext, rank_state: RankState) -> None:
@@ -71,7 +87,11 @@ class LiveState:
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
         self.registry: ProtectedObjects | None = None
-        self.num_commits = 0
+        self.num_commits, self.withheld_step = 0, -1
+        self._open: _OpenStep | None = None
+        self._gate: Verdict | None = None  # of the newest update that had one
+        self._late_writes: LateWrites | None = None
+        self._has_checkpoint = False
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self._states: Tensors = {}  # of all optimizers
@@ -82,6 +102,8 @@ class LiveState:
         """Begin to keep the objects, which now have the state of the resume point."""
         self.registry, self.placement, self.num_commits = registry, placement, 0
         self._context.old_group = self._context.local_group
+        self._open, self.withheld_step, self._has_checkpoint = None, -1, False
+        self._late_writes = LateWrites(registry, self.known_writes)
         self._keep_names()
         registry.begin_scales()
         if registry.parameters and not registry.hooked:
@@ -91,6 +113,7 @@ class LiveState:
     def release(self) -> None:
         """Forget the objects, but keep the committed step."""
         self.registry, self._states, self._state_sources = None, {}, []
+        self._late_writes = None
 
     # ------------------------------------------------------------ the committed step
 
@@ -116,6 +139,8 @@ class LiveState:
         Raises:
             CheckpointMissing: this process does not have it.
         """
+        if self.is_provisional:
+            self._context.settle()  # each checkpoint and each transfer takes its state from here
         if self.committed is None or not self.has_step(step):
             raise CheckpointMissing(
                 f"rank {self._context.rank} does not have the state of step {step}", step=step
@@ -180,6 +205,51 @@ class LiveState:
                 StorageWeakRef(t.untyped_storage()) in storages for t in tensors
             )
 
+    # ------------------------------------------------------------ the provisional commit
+
+    @property
+    def may_gate(self) -> bool:
+        """Whether the step in progress may go on before its verdict, if its optimizers are gated.
+
+        This predicts that nothing else writes to the tensor state. If that is wrong, a fault needs
+        a checkpoint. Steps whose numbers the job reads anyway wait for their verdicts.
+        """
+        context, committed, late_writes = self._context, self.committed, self._late_writes
+        if committed is None or late_writes is None or self.num_commits < FIRST_STEPS:
+            return False
+        if late_writes.are_expected or self.known_writes.early or self.keeps_copy:
+            return False
+        is_watched = committed.step < context.resume_point.precautions.watch_until
+        if is_watched or context.verify_every or context.withholds(committed.step):
+            return False
+        if (checkpoints := context.memory_checkpoints) is None or not checkpoints.is_on:
+            return False
+        self._has_checkpoint = self._has_checkpoint or bool(checkpoints.steps())
+        return self._has_checkpoint
+
+    @property
+    def is_provisional(self) -> bool:
+        """Whether `committed` depends on a verdict that `settle` has not read."""
+        return self._open is not None and self._open.before is not self.committed
+
+    def settle(self) -> None:
+        """Wait for the verdict of the newest step, and take the step back if it is bad.
+
+        The commit before then counts again, also if the step has not come to its own commit. The
+        next `look` shows whether only gated optimizers have written since then.
+        """
+        if (step := self._open) is None:
+            return
+        is_good, self._open = step.verdict.wait(), None
+        if is_good or self.committed is None:
+            return
+        self._context.unseal()
+        self.committed.is_dirty = True
+        # A later vote may have failed after the gate has let the update pass.
+        if step.before is not None and self._gate is not None and not self._gate.wait():
+            self.committed, self.withheld_step = step.before, step.before.step + 1
+            self.committed.is_dirty = False
+
     # ------------------------------------------------------------ the step in progress
 
     @property
@@ -196,18 +266,27 @@ class LiveState:
     def begin_change(self) -> None:
         """Note that the tensor state is about to change."""
         context = self._context
+        if self.is_provisional:  # usually, the vote of this step has done this
+            context.settle()
+        if self._late_writes is not None:
+            self._late_writes.end()
         context.wait_for_copies()
         context.unseal()
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return
-        if self._looks_for_early_writes(committed) and not committed.look():
+        looks = self._looks_for_early_writes(committed)
+        if self._late_writes is not None:
+            self._late_writes.looks_closely = looks
+        if looks and not committed.look():
             self.known_writes.learn(early=PARAMETERS)
             if context.rank == 0:  # the other ranks run the same script
                 context.note(
                     "parameters are changed before optimizer.step(), so a fault after this change "
                     "repeats the steps since the newest memory checkpoint"
                 )
+        elif context.verdict is not None:
+            self._open, self._gate = _OpenStep(context.verdict, committed), context.verdict
         committed.is_dirty = True
 
     def _looks_for_early_writes(self, committed: CommittedState) -> bool:
@@ -225,6 +304,8 @@ class LiveState:
     def count_step(self, *_: Any) -> None:
         """Note that an optimizer has stepped. This is its hook."""
         self._num_stepped += 1
+        if self._late_writes is not None:
+            self._late_writes.begin()
 
     def _scalers_moved(self) -> bool:
         """Return whether a gradient scaler was updated since the last commit."""
@@ -252,10 +333,13 @@ class LiveState:
         """
         assert self.registry is not None
         if self.num_commits < FIRST_STEPS or self.registry.is_outdated():
+            self._context.settle()  # the commit before has other names
             # A script may merge its adapters after the training, or assign its best weights.
             with suppress(ConfigError) if is_last else nullcontext():
                 self._look_again()
         self.num_commits += 1
+        if (verdict := self._context.verdict) is not None:
+            self._open = _OpenStep(verdict, self._open.before if self._open else None)
         # The record is written twice. Without the first one, a rank that dies while it reads its
         # tensors would lose the end of its step.
         state = self._record(step, of_rank := self.rank_state.commit(step))
@@ -318,7 +402,7 @@ class LiveState:
             or fresh.parameters.keys() != old.parameters.keys()
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
-            self.registry = fresh
+            self.registry, self._late_writes = fresh, LateWrites(fresh, self.known_writes)
             self.rank_state.follow_modules(fresh.replicated())
             self._keep_names()
 
@@ -352,9 +436,11 @@ class LiveState:
         metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields, registry.made_as)
         states = self._all_states(registry)
         of_buffers, of_fields = self._copies
-        buffers = of_buffers.take(registry.read_buffers(), is_apart=is_apart)
+        gate = self._gate if self._open and self._open.before else None
+        buffers = of_buffers.take(registry.read_buffers(), gate, is_apart=is_apart)
         shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
-        others |= of_fields.take(fields, is_apart=is_apart) | derived_checksums(registry.shards)
+        others |= of_fields.take(fields, gate, is_apart=is_apart)
+        others |= derived_checksums(registry.shards)
         parameters = registry.parameters
         if self.keeps_copy:
             old = {} if is_apart else self.tensors()

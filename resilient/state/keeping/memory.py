@@ -188,6 +188,7 @@ class MemorySaver:
 
     def pin(self, step: int) -> bool:
         """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""
+        self._context.settle()  # each copy begins here
         checkpoints = self._context.memory_checkpoints
         if checkpoints is None or self._pinned_step == step:
             return False

@@ -178,7 +178,7 @@ class Replicas:
         known, registry = self._live.known_writes, self._live.registry
         declared = sorted(registry.declared.items()) if registry else []
         digest = digest_of(encode([with_checksums(its.state_dict(), k) for k, its in declared]))
-        for *words, other in self._context.all_gather([known.early, known.before_batches, digest]):
+        for *words, other in self._context.all_gather([*known.state_dict().values(), digest]):
             known.learn(*words)
             if other != digest and declared:
                 raise ConfigError(

@@ -75,6 +75,7 @@ class RankOptions(NamedTuple):
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
         local_group: see `RankContext`.
         old_group: the `local_group` in which this process has made its own part.
+        late_writes: see `KnownWrites.late`, which a survivor may have learned from the fault.
     """
 
     node: int
@@ -85,6 +86,7 @@ class RankOptions(NamedTuple):
     needs_first_weights: bool
     local_group: int | None
     old_group: int | None
+    late_writes: int = 0
 
 
 class _Report(msgspec.Struct, frozen=True, array_like=True):

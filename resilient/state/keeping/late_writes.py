@@ -1,0 +1,88 @@
+"""Predicts whether a script writes to its parameters between its optimizers and the commit.
+
+The gate withholds only the update of an optimizer. Such a *late write*, as that of an average of
+the weights, would spoil the step to which a bad verdict returns. So a script with late writes waits
+for each verdict instead. Four signs show them:
+
+* Most trained parameters have an untrained twin. An average has this form before it begins.
+* The version counter of a parameter has moved. Each step looks for this.
+* A checksum has changed, which also shows a write through `.data`. Only a few steps look for this.
+* A return to the step before has failed; see `Protected.state_copies`.
+
+A wrong prediction costs time, but never a bit; see state/committed.py.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from torch import Tensor
+
+from resilient.state.committed import KnownWrites
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import object_of
+from resilient.state.watch import WriteWatch
+from resilient.torch_private.tensors import version_of
+
+
+class LateWrites:
+    """Looks for the late writes to the parameters of one registry.
+
+    Attributes:
+        is_watching: the script has a fused optimizer, and no sign of an average.
+        looks_closely: the step in progress also compares checksums, and waits for the device.
+    """
+
+    def __init__(self, registry: ProtectedObjects, known: KnownWrites) -> None:
+        self._parameters, self._known = registry.parameters, known
+        groups = (group for entry in registry.optimizers for group in entry.optimizer.param_groups)
+        self.is_watching = any(group.get("fused") for group in groups) and not has_twins(registry)
+        self.looks_closely = False
+        self._versions: int | None = None
+        self._watch: WriteWatch | None = None
+
+    @property
+    def are_expected(self) -> bool:
+        return bool(self._known.late) or not self.is_watching
+
+    def begin(self) -> None:
+        """Begin to watch, because an optimizer has ended."""
+        if not self.are_expected:
+            self._versions = sum(map(version_of, self._parameters.values()))
+            self._watch = WriteWatch(self._parameters) if self.looks_closely else None
+
+    def end(self) -> None:
+        """Learn from the code since `begin`, because an optimizer or the commit comes next."""
+        versions, watch, self._versions, self._watch = self._versions, self._watch, None, None
+        if versions is not None:
+            has_moved = versions != sum(map(version_of, self._parameters.values()))
+            self._known.learn(late=has_moved or bool(watch and watch.written(self._parameters)))
+
+
+def has_twins(registry: ProtectedObjects) -> bool:
+    """Return whether more than half of the trained elements have an untrained counterpart.
+
+    In an object without trained parameters, the same shape is enough. Otherwise the numbers in the
+    names must be equal, too, so that a frozen layer is no twin of a trained one.
+    """
+    optimized = {name for entry in registry.optimizers for name in entry.names}
+    parameters = registry.parameters.items()
+    trained = {key: param for key, param in parameters if key in optimized and param.requires_grad}
+    owners = set(map(object_of, trained))
+
+    def form_of(key: str, param: Tensor) -> Any:
+        return param.shape, *filter(str.isdigit, key.split("."))
+
+    untrained = Counter(
+        form_of(key, param) if object_of(key) in owners else param.shape
+        for key, param in parameters
+        if key not in trained
+    )
+    num_matched = 0
+    for key, param in trained.items():
+        form = param.shape if untrained[param.shape] else form_of(key, param)
+        if untrained[form]:
+            untrained[form] -= 1
+            num_matched += param.numel()
+    return 2 * num_matched > sum(param.numel() for param in trained.values())
