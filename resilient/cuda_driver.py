@@ -43,6 +43,13 @@ def call(name: str, *arguments: Any) -> None:
         raise OSError(f"{name} has failed with CUDA error {error}")
 
 
+def record_all_streams(event: int) -> None:
+    """Let an event stand for the work that all streams of the current GPU have now. Torch lacks
+    this, too. It needs a driver for CUDA 12.5, and no stream may be capturing a graph."""
+    call("cuCtxGetCurrent", byref(context := c_void_p()))
+    call("cuCtxRecordEvent", context, c_void_p(event))
+
+
 def _properties(gpu: int) -> Any:
     return (c_int * 8)(_PINNED, _FILE_DESCRIPTOR, _ON_DEVICE, gpu)  # a CUmemAllocationProp
 

@@ -34,13 +34,13 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.devices import libnccl
 from resilient.errors import ConfigError, Interrupted
-from resilient.patches import patch
+from resilient.patches import around, patch
 from resilient.private_names import require
 from resilient.state.threads import start_thread
 from resilient.torch_private import waits
 from resilient.torch_private.names import NEEDED_BY_NCCL
 from resilient.torch_private.process_groups import (
-    after_each_new_group,
+    around_each_new_group,
     backend_of,
     num_collectives,
     process_groups,
@@ -180,10 +180,19 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
         patch(kind, "eager_connect_single_device", in_thread)
     for kind in _NEW:
         patch(kind, "__init__", in_thread)  # it connects since torch 2.15
-    after_each_new_group(functools.partial(_connect, device))
+    # A script may have switched the aborts of the watchdog on again, which no vote would notice.
+    around_each_new_group(functools.partial(set_up, _FORCED), functools.partial(_connect, device))
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
+    patch(dist.ProcessGroup, "abort", around(_abort_for_script))
     _watch_captures()
+
+
+def _abort_for_script(abort: Callable[[Any], None], group: Any) -> None:
+    """Let the votes know of an abort by the script, unless the group is no part of the job."""
+    if backend_of(group, "cuda") in communicators():
+        aborts.spoil_votes()
+    abort(group)
 
 
 def _watch_captures() -> None:
@@ -307,12 +316,15 @@ class Aborts:
 
     Attributes:
         device: the current device of each abort. Otherwise NCCL may create a context on GPU 0.
+        alive: the array in pinned memory that the votes of this generation read, or None. It is 1
+            until the first abort of a communicator that may have been used.
         has_graph: a CUDA graph may use NCCL. Nothing is revoked then, because NCCL would free what
             the graph still uses. An abort alone waits until the graph is gone.
     """
 
     def __init__(self) -> None:
         self.device: torch.device | None = None
+        self.alive: Any = None
         self.has_graph = False
         self._lock = threading.Lock()
         # id of a backend -> the backend and its thread. The reference keeps the id unique.
@@ -325,8 +337,11 @@ class Aborts:
         Return at once.
 
         Args:
+            backends: communicators that were never used, perhaps of an earlier generation.
             is_in_use: the training thread may still start operations.
         """
+        if not backends:
+            self.spoil_votes()
         if not is_in_use:
             self._has_left.set()
         with self._lock:
@@ -338,6 +353,11 @@ class Aborts:
                 )
                 self._threads[id(backend)] = backend, thread
                 thread.start()
+
+    def spoil_votes(self) -> None:
+        """Make each verdict bad whose vote the device has not cast yet. This needs no driver."""
+        if self.alive is not None:
+            self.alive.fill(0)
 
     @contextmanager
     def sparing(self, backend: Any) -> Iterator[None]:

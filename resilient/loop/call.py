@@ -352,7 +352,7 @@ class TrainCall:
         context.page.act(Activity.RESTORING)
         steps.reached("restoring")
         has_peers = self.generation_context.world_size > 1 and dist.is_initialized()
-        if self.device.type != "cpu" and has_peers:
+        if has_peers:
             make_own_group()
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.name_interrupted()

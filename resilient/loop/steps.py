@@ -74,6 +74,7 @@ from torch.utils.hooks import RemovableHandle
 from resilient import imports
 from resilient.devices import timeouts
 from resilient.devices.device import is_capturing
+from resilient.devices.gate import Gate, has_gate
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
@@ -81,7 +82,7 @@ from resilient.gradients.averaging import Gradients
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
-from resilient.loop.votes import Votes
+from resilient.loop.votes import ABORT_WAIT_S, Votes
 from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
@@ -98,10 +99,6 @@ epoch. In reinforcement learning, many optimizer steps can belong to one commit.
 
 MAX_BATCHES_IN_STEP = 300
 """A step with this many batches may never end, so the job looks for a reason."""
-
-_ABORT_WAIT_S = 10.0
-"""How long to wait for an abort after a connection was lost. It usually comes within
-milliseconds."""
 
 _VERDICT_WAIT_S, _POLL_S = 10.0, 0.001
 """How long an error of the script waits for the verdict of the step before."""
@@ -215,8 +212,7 @@ class Steps:
         self.gradients = Gradients(
             generation_context, device, exact=context.exact, clock=self.clock
         )
-        check = functools.partial(context.check, generation_context.generation)
-        self.votes = Votes(device, generation_context.world_size, check, self._keep_rank_state)
+        self.votes = Votes(context, generation_context, device, self._keep_rank_state)
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
@@ -231,6 +227,7 @@ class Steps:
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
+        self._gate = Gate()
         self._connections = ConnectionWatch()
         self._hooks: list[RemovableHandle] = []
         self._patches = ExitStack()
@@ -374,6 +371,7 @@ class Steps:
         for optimizer in optimizers:
             if self.rounds is None:
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
+                self._hooks.append(optimizer.register_step_post_hook(self._gate.detach))
             else:
                 self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
 
@@ -500,6 +498,7 @@ class Steps:
             self._after_batches.leave()
         self.gradients.detach()
         self.votes.close()
+        self._gate.detach()
         self.clock.close()
         self._patches.close()
         for hook in self._hooks:
@@ -603,22 +602,29 @@ class Steps:
         if not self.gradients.flush(optimizer):
             # The script may have caught the error of an exchange. Only the abort shows this.
             if self.gradients.are_watched and self.has_lost_connection:
-                self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
+                self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
         self._notice_local_step()
         if not self._has_prepared and not self.is_after_batches and self._is_asked_to_pause:
             self._pause()
             self.check()
         self._has_prepared = True
+        self._gate.detach()  # an error may have ended the last update
         if not self.has_optimized and self._protected.context.withholds(self._context.step):
             # A gradient scaler always calls a fused optimizer, whose kernel leaves the step out.
             self.has_optimized = not getattr(optimizer, "found_inf", None)
-        self.vote_for_step(optimizer)
+        is_usual = self.phase is StepPhase.STEPPING and self._device.type == "cuda"
+        is_gated = is_usual and has_gate(optimizer) and self._protected.live.may_gate
+        self.vote_for_step(optimizer, is_gated=is_gated)
+        if not is_gated:  # an optimizer before this one may have had a gate
+            self.settle()
+        elif self.votes.verdict is not None:
+            self._gate.attach(optimizer, self.votes.verdict)
 
-    def vote_for_step(self, optimizer: Optimizer | None) -> None:
+    def vote_for_step(self, optimizer: Optimizer | None, *, is_gated: bool = False) -> None:
         """Confirm the gradients of the step, unless this rank has done so; see votes.py."""
         self.leave_with(None)
-        self.votes.before_optimizer()
+        self.votes.before_optimizer(is_gated=is_gated)
         for call in self.before_optimizer:
             call(optimizer)
 
@@ -636,8 +642,6 @@ class Steps:
         """Abort the generation, as soon as no other rank needs this one for its commit."""
         self.settle()
         self.votes.wait_for_cast()
-        if self._device.type != "cpu":  # the gradients of the other ranks may not be there yet
-            torch.accelerator.synchronize(self._device)
         self._context.client.abort(self._generation_context.generation)
 
     def _notice_local_step(self) -> None:
@@ -709,7 +713,7 @@ class Steps:
         other survivors, and gloo ends a process for this. So the rank waits for the abort.
         """
         if self._connections.has_new_break():
-            self._context.client.wait_abort(self._generation_context.generation, _ABORT_WAIT_S)
+            self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
         if self.rounds is None:
             self._check_endless_step(ends_epoch=ends_epoch)
@@ -831,10 +835,10 @@ class Steps:
         Raises:
             Interrupted: the verdict is bad. Each later call raises it again.
         """
-        if not self.try_settle():
-            generation = self._generation_context.generation
-            self._context.client.wait_abort(generation, _ABORT_WAIT_S)
-            raise Interrupted(f"generation {generation} has ended")
+        is_good = self.try_settle()
+        self.votes.settle()
+        if not is_good:
+            self.votes.leave()
 
     def try_settle(self) -> bool:
         """Do the work of `settle`, and return whether the verdict is good."""

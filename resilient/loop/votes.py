@@ -3,35 +3,48 @@
 An aborted NCCL collective ends without an error, and passes wrong values on to ranks that have not
 yet heard of the abort. So no rank can tell by itself whether its results are right.
 
-A *vote* is a barrier over gloo. Before a rank enters it, the rank waits for all work on its device,
-and checks that it has not begun an abort. So if a vote ends on any rank, no rank has aborted one of
-the collectives before this vote. **A result becomes part of the committed state only after a vote
-has confirmed it.** The section "Aborted collectives" in docs/internals/design.md has the whole
-argument.
+A *vote* adds up one word of each rank. A rank gives its token only if all work on its device has
+ended, and it has not begun an abort. The *verdict* is good if the sum has all tokens. Then no rank
+has aborted one of the collectives before this vote. **A result counts only after a good verdict.**
+The section "Aborted collectives" in docs/internals/design.md has the whole argument.
 
-CPUs use the same protocol, although a broken collective raises an error there.
+With NCCL, the device casts the two votes of a step, so the host need not wait (devices/words.py).
+The host casts all other votes, over the runtime's own gloo group. There, the word of a rank that
+enters a section alone cannot meet a collective of the script.
 """
 
 from __future__ import annotations
 
 import enum
+import functools
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple
+from typing import Any, NoReturn
 
 import torch
 import torch.distributed as dist
 
 from resilient.devices import nccl
+from resilient.devices.generation import GenerationContext
+from resilient.devices.words import DeviceWords, Word, has_flag, word_of
 from resilient.errors import ConfigError, Interrupted
+from resilient.loop.context import ProcessContext
 from resilient.state.gather import group_of
+from resilient.state.threads import start_thread
+from resilient.state.verdict import Verdict
+from resilient.stderr import say
 from resilient.torch_private import gloo, waits
-from resilient.torch_private.process_groups import backend_of
+from resilient.torch_private.process_groups import backend_of, is_group_fake
+
+ABORT_WAIT_S = 10.0
+"""How long to wait for an abort after a sign of a fault. It usually comes within milliseconds."""
+_PATIENCE_S = 1.0
+"""After this time, a rank begins to suspect that the ranks are at different places."""
 
 
 class VotePlace(enum.IntEnum):
-    """The kind of place at which a rank votes. Rank 0 broadcasts it, so that the other ranks notice
-    if they are at another one."""
+    """The kind of place at which a rank votes. The tokens depend on it."""
 
     OPTIMIZER = enum.auto()
     COMMIT = enum.auto()
@@ -41,114 +54,172 @@ class VotePlace(enum.IntEnum):
     """The end of `job.section`, where the ranks also find out whether all have completed it."""
 
 
-class _Vote(NamedTuple):
-    """A vote that this rank has cast. The tensors have their values when the works have ended."""
-
-    place: VotePlace
-    place_of_rank_0: torch.Tensor
-    is_complete: torch.Tensor
-    works: list[Any]
-
-
 class Votes:
     """The votes of one generation. All ranks call the same methods in the same order.
 
-    Each method that waits raises Interrupted, or the error of gloo, if the generation is aborted.
+    Each method that waits raises Interrupted, or the error of a collective, after a fault. It
+    raises ConfigError if the ranks have voted at different places.
+
+    Attributes:
+        verdict: the newest verdict that this rank needs, until the host has found it good.
+        flag: returns whether this rank raises its flag in the vote before the optimizer.
+        was_flagged: some rank has done so in the step before the newest such vote. All ranks have
+            read that verdict, so they agree.
+        cause_of_abort: the error to report, if this rank has aborted the generation for it.
 
     Args:
-        check: raises Interrupted if this process may have begun to abort its communicators.
         before_step_vote: is called before the vote after which other ranks may commit the step.
     """
 
     def __init__(
         self,
+        context: ProcessContext,
+        generation_context: GenerationContext,
         device: torch.device,
-        world_size: int,
-        check: Callable[[], None],
         before_step_vote: Callable[[], None],
     ) -> None:
-        self._device, self._world_size, self._check = device, world_size, check
-        self._before_step_vote = before_step_vote
-        self._needs_confirmation = device.type != "cpu" and world_size > 1
+        self.verdict: Verdict | None = None
+        self.flag: Callable[[], bool] | None = None
+        self.was_flagged = False
+        self.cause_of_abort: ConfigError | None = None
+        self._context, self._device, self._before_step_vote = context, device, before_step_vote
+        self._generation, self._rank = generation_context.generation, generation_context.rank
+        self._world_size = generation_context.world_size
+        self._needs_confirmation = device.type != "cpu" and self._world_size > 1
         self._has_voted_in_step = False
-        self._num_confirmed = 0  # `nccl.num_started()` at the last vote
-        self._cast_votes: list[_Vote] = []  # not yet waited for
+        self._num_votes = 0
+        self._num_covered = 0  # `nccl.num_started()` at the last vote
+        self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
+        self._open_sums: list[tuple[Word, torch.Tensor, Any]] = []  # over gloo, with their works
+        self._places: list[tuple[int, VotePlace]] = []  # of the votes that may still be open
+        self._is_closed = threading.Event()
 
-    @waits.reported  # the wait for the device includes the collectives on its other streams
+    def close(self) -> None:
+        """Release the votes, because the generation has ended."""
+        self._is_closed.set()
+        self._open_sums.clear()
+
+    # ------------------------------------------------------------ the two votes of a step
+
+    def before_optimizer(self, *, is_gated: bool = False) -> None:
+        """Confirm the gradients, with one vote for all optimizers of a step.
+
+        Args:
+            is_gated: the caller gives `verdict` to the optimizer, so the host need not wait.
+        """
+        if self._world_size > 1 and not self._has_voted_in_step:
+            self._before_step_vote()
+            self.settle()
+            self._read_sums()
+            self.was_flagged = self._flags is not None and has_flag(self._flags)
+            self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, self.flag and self.flag())
+            self._has_voted_in_step = True
+
+    @contextmanager
+    def committing(self) -> Iterator[None]:
+        """Confirm the collectives since the optimizer step. The block then commits the step.
+
+        Most ranks have started no such collective. They must not depend on this vote, because their
+        state is already changed, and a bad verdict would make it useless. But other ranks may have
+        started one in a smaller group. So every rank votes, and only these ranks read the verdict.
+        """
+        self.before_optimizer()  # if no optimizer has stepped
+        needs_verdict = self._needs_confirmation and not self._is_covered()
+        if needs_verdict:
+            self._vote(VotePlace.COMMIT, is_gated=self.verdict is not None)
+        yield
+        self._has_voted_in_step = False
+        if needs_verdict or not self._has_voters():
+            return
+        if self._on_device is None:
+            self._cast(VotePlace.COMMIT)
+        elif not self._context.client.is_aborted(self._generation):  # NCCL would refuse it
+            self._on_device.send(self._next_word(VotePlace.COMMIT), self.verdict)
+            self._cover()
+
+    @waits.reported
+    def _vote(
+        self, place: VotePlace, is_gated: bool, flag: bool | None = None
+    ) -> torch.Tensor | None:
+        """Vote in the back end of the job. With a flag, return the memory for the sum."""
+        if not self._has_voters():
+            return None
+        if self._on_device is None:
+            return self._vote_on_host(place, bool(flag))
+        self._context.check(self._generation)
+        total = None
+        if flag is not None:
+            total = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
+        word = self._next_word(place, bool(flag))
+        self.verdict = self._on_device.add_up(word, self.verdict, total)
+        if is_gated:
+            self._context.protected.context.verdict = self.verdict
+        else:
+            self.settle()
+        self._cover()
+        return total
+
+    def settle(self) -> None:
+        """Wait for the verdict that this rank needs. Leave the generation if it is bad."""
+        if self.verdict is not None:
+            if not self.verdict.wait():
+                self.leave()
+            self.verdict = self._context.protected.context.verdict = None
+            del self._places[:-1]  # the vote of a commit may have followed
+
+    @functools.cached_property
+    def _on_device(self) -> DeviceWords | None:
+        """The way of the words if the job uses NCCL. The default group must exist."""
+        has_nccl = backend_of(dist.group.WORLD, self._device.type) in nccl.communicators()
+        return DeviceWords(self._device) if has_nccl else None
+
+    def _has_voters(self) -> bool:
+        return self._world_size > 1 and dist.is_initialized() and not self._is_rehearsal
+
+    @functools.cached_property
+    def _is_rehearsal(self) -> bool:
+        return is_group_fake()
+
+    def _next_word(self, place: VotePlace, flag: bool = False) -> Word:
+        if self._needs_confirmation and not self._num_votes:
+            start_thread("resilient-places", self._watch_places)
+        self._num_votes += 1
+        self._places.append((self._num_votes, place))
+        name = f"{self._generation} {self._num_votes} {place:d}"
+        return word_of(name, self._rank, self._world_size, flag=flag)
+
+    def _cover(self) -> None:
+        """Note that the newest verdict decides about all NCCL operations so far."""
+        self._num_covered = nccl.num_started()
+        nccl.unconfirmed.clear()
+
+    def _is_covered(self) -> bool:
+        return not nccl.unconfirmed and nccl.num_started() == self._num_covered
+
+    # ------------------------------------------------------------ the votes of the host
+
+    @waits.reported
     def wait_for_all(self, place: VotePlace = VotePlace.SECTION) -> bool:
         """Vote, and wait until every rank has voted.
 
         Returns:
-            False if a rank has voted at `SECTION_END` although its section has failed.
-
-        Raises:
-            ConfigError: the ranks have voted at different places.
+            False if a rank has voted although its section has failed.
         """
-        if self._world_size == 1 or not dist.is_initialized():
-            return True
-        self._check()
-        vote = self._announce(place)
-        if self._needs_confirmation:  # the device may wait for a rank that is at another place
-            self._compare_places()
-        self._wait_for_device()
-        self._enter(vote)
-        self.wait_for_cast()
-        if self._needs_confirmation:
-            self._num_confirmed = nccl.num_started()
-            nccl.unconfirmed.clear()
-        return bool(vote.is_complete)
-
-    def wait_for_cast(self) -> None:
-        """Wait until all ranks have cast the votes that this one has cast. After a commit,
-        no rank then needs another collective to commit the step, too."""
-        self._compare_places()
-        votes, self._cast_votes = self._cast_votes, []
-        for work in (work for vote in votes for work in vote.works):
-            gloo.wait(work)
-
-    def _compare_places(self) -> None:
-        """Raise ConfigError if rank 0 has cast one of the open votes at another place."""
-        for vote in self._cast_votes:
-            gloo.wait(vote.works[0])
-            if (other := VotePlace(int(vote.place_of_rank_0))) is not vote.place:
-                raise ConfigError(
-                    f"the ranks are at different places ({vote.place.name.lower()} here, and "
-                    f"{other.name.lower()} on rank 0): all ranks must make the same steps and "
-                    "enter the same sections, so put `if job.rank == 0:` inside the section"
-                )
+        return not (self._has_voters() and has_flag(self._vote_on_host(place)))
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""
         if self._needs_confirmation:
             self.wait_for_all()
 
-    def before_optimizer(self) -> None:
-        """Confirm the gradients before the first optimizer of a step."""
-        if self._world_size > 1 and not self._has_voted_in_step:
-            self._before_step_vote()
-            self.wait_for_all(VotePlace.OPTIMIZER)
-            self._has_voted_in_step = True
-
-    def close(self) -> None:
-        """Release the votes, because the generation has ended."""
-        self._cast_votes.clear()
-
-    @contextmanager
-    def committing(self) -> Iterator[None]:
-        """Confirm the collectives since the optimizer step. The block then commits the step.
-
-        Most ranks have started no such collective. They must not wait, because their state is
-        already changed, and a failed vote would make it useless. But other ranks may have started
-        one in a smaller group, and wait. So every rank votes, and only these ranks wait.
-        """
-        self.before_optimizer()  # if no optimizer has stepped
-        must_wait = self._needs_confirmation and not self._is_confirmed()
-        if must_wait:
-            self.wait_for_all(VotePlace.COMMIT)
-        yield
-        self._has_voted_in_step = False
-        if not must_wait:
-            self._cast(VotePlace.COMMIT)
+    @waits.reported
+    def wait_for_cast(self) -> None:
+        """Wait until all ranks have cast the votes that this one has cast. After a commit,
+        no rank then needs another collective to commit the step, too."""
+        self.settle()
+        self._read_sums()
+        if self._needs_confirmation:
+            torch.accelerator.synchronize(self._device)
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
@@ -158,10 +229,10 @@ class Votes:
             return
         with self.voting_at_error(VotePlace.SECTION):
             yield
-        if self._is_confirmed():
-            self._cast(VotePlace.SECTION)
-        else:
+        if not self._is_covered():
             self.wait_for_all()
+        elif self._has_voters():
+            self._cast(VotePlace.SECTION)
 
     @contextmanager
     def voting_at_error(self, place: VotePlace) -> Iterator[None]:
@@ -171,39 +242,93 @@ class Votes:
             yield
         except Exception:
             with suppress(Interrupted, RuntimeError):
-                self._wait_for_device()
-                self._cast(place, is_complete=False)
+                if self._has_voters():
+                    self._cast(place, flag=True, after_device=True)
             raise
 
-    def _is_confirmed(self) -> bool:
-        """Return whether this rank has started no NCCL operation since it last waited for a
-        vote."""
-        return not nccl.unconfirmed and nccl.num_started() == self._num_confirmed
-
-    def _wait_for_device(self) -> None:
-        """Wait for all streams, and raise Interrupted if their work may have been aborted.
-
-        Another rank may need a collective that this one has not waited for.
-        """
+    def _vote_on_host(self, place: VotePlace, flag: bool = False) -> torch.Tensor:
+        """Vote over gloo, and return the sum."""
+        self._context.check(self._generation)
+        total = self._cast(place, flag=flag, after_device=True)
+        self._read_sums()
+        self._places.clear()
         if self._needs_confirmation:
-            torch.accelerator.synchronize(self._device)
-        self._check()
+            self._cover()
+        return total
 
-    def _cast(self, place: VotePlace, *, is_complete: bool = True) -> None:
-        """Vote without waiting for other ranks. With N ranks, each sends about log2(N) messages."""
-        if self._world_size > 1 and dist.is_initialized():
-            self._enter(self._announce(place, is_complete=is_complete))
+    def _cast(
+        self, place: VotePlace, *, flag: bool = False, after_device: bool = False
+    ) -> torch.Tensor:
+        """Vote over gloo without waiting for other ranks, and return the memory for the sum.
 
-    def _announce(self, place: VotePlace, *, is_complete: bool = True) -> _Vote:
-        """Begin a vote with the broadcast of its place, which confirms nothing."""
-        of_rank_0, on_all = (torch.tensor(int(its), device="cpu") for its in (place, is_complete))
-        work = backend_of(group_of(None), "cpu").broadcast(of_rank_0, 0)
-        self._cast_votes.append(vote := _Vote(place, of_rank_0, on_all, [work]))
-        return vote
+        Args:
+            after_device: the rank may have started collectives since its last verdict.
+        """
+        self.settle()
+        word = self._next_word(place, flag)
+        if after_device:
+            if self._needs_confirmation:
+                torch.accelerator.synchronize(self._device)
+            self._context.check(self._generation)
+        is_alive = self._on_device is None or not after_device or bool(nccl.aborts.alive)
+        total = torch.tensor(word.own * is_alive, device="cpu")
+        work = backend_of(group_of(None), "cpu").allreduce([total])
+        self._open_sums.append((word, total, work))
+        return total
 
-    def _enter(self, vote: _Vote) -> None:
-        """Enter the barrier of a vote that this rank has announced."""
-        backend = backend_of(group_of(None), "cpu")
-        vote.works.append(backend.barrier())
-        if vote.place is VotePlace.SECTION_END:
-            vote.works.append(backend.allreduce(vote.is_complete, dist.ReduceOp.MIN))
+    def _read_sums(self) -> None:
+        """Wait for the votes over gloo. A bad one stays, because the script may catch the error."""
+        for word, total, work in self._open_sums:
+            gloo.wait(work)
+            if not word.is_right(int(total)):
+                self.leave()
+        self._open_sums.clear()
+
+    # ------------------------------------------------------------ votes that fail
+
+    @waits.reported
+    def leave(self) -> NoReturn:
+        """Raise the reason for a bad verdict. Usually, another rank has begun an abort."""
+        client = self._context.client
+        if not client.wait_abort(self._generation, _PATIENCE_S):
+            if (mistake := self._compare_places()) is not None:
+                raise mistake
+            client.wait_abort(self._generation, ABORT_WAIT_S)
+        self._context.check(self._generation)
+        raise dist.DistError(
+            "a vote of the ranks has failed without a fault: all ranks must start the same "
+            "collectives before optimizer.step(), and before the commit, and abort no process group"
+        )
+
+    def _watch_places(self) -> None:
+        """End the generation if it stands still because the ranks are at different places.
+
+        A vote of the host never meets one of the device, and the training thread may then block in
+        any call. The patience grows, so that long steps cause only a few requests to the store.
+        """
+        patience_s, num_votes, client = _PATIENCE_S, 0, self._context.client
+        while not self._is_closed.wait(patience_s):
+            if num_votes == self._num_votes and self._places:
+                patience_s *= 2
+                if (mistake := self._compare_places()) is not None:
+                    self.cause_of_abort = mistake
+                    client.abort(self._generation)
+                    if not client.has_agent:
+                        say(str(mistake))
+                    return
+            num_votes = self._num_votes
+
+    def _compare_places(self) -> ConfigError | None:
+        """Put the places of the open votes into the store. Return an error if it has others."""
+        with suppress(RuntimeError, ValueError, AttributeError):  # the group or its store has ended
+            store = group_of(None).get_group_store()
+            for number, place in self._places.copy():
+                key, own = f"resilient/vote/{self._generation}/{number}", place.name.lower()
+                first = store.compare_set(key, "", f"{own} on rank {self._rank}").decode()
+                if first.partition(" ")[0] != own:
+                    return ConfigError(
+                        f"the ranks are at different places ({own} here, and {first}): all ranks "
+                        "must make the same steps and enter the same sections, so put "
+                        "`if job.rank == 0:` inside the section"
+                    )
+        return None

@@ -1001,8 +1001,9 @@ class _Worker:
     def _finding_of(self, call: TrainCall, error: BaseException, harm: Harm) -> ErrorInfo | None:
         """Return what this rank has found, if this is why the call has ended."""
         steps, finding = call.steps, call.steps.finding
-        if finding is None and call.services.cause_of_abort is not None:
-            info = failure.describe(call.services.cause_of_abort)
+        cause = call.services.cause_of_abort or steps.votes.cause_of_abort
+        if finding is None and cause is not None:
+            info = failure.describe(cause)
             return replace(info, frame=failure.describe(error).frame)
         is_own = harm is Harm.NONE and not self._client.is_aborted(
             call.generation_context.generation

@@ -22,8 +22,8 @@ _LENGTH_BYTES, _HEAD_BYTES = 8, 128
 def make_own_group() -> None:
     """Create a gloo group that takes the place of the default group in `group_of`.
 
-    This is for jobs on GPUs. There, a thread of the script may use the default group on the CPU at
-    any time, as `async_save` of torch does. All ranks must call this function.
+    A vote must not meet a collective of the script, and a thread of the script may use the default
+    group at any time, as `async_save` of torch does. All ranks must call this function.
     """
     backend = None if is_group_fake() else "gloo"
     dist.new_group(backend=backend, timeout=timeout_of(dist.group.WORLD), group_desc=_OWN_GROUP)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import torch
 
 from resilient.torch_private import waits
@@ -21,11 +23,12 @@ class Verdict:
 
     def __init__(self, on_device: torch.Tensor) -> None:
         self.on_device = self._on_host = on_device
-        self._arrival: torch.Event | None = None
+        self._arrival: Any = None
         if not on_device.is_cpu:
             self._on_host = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
             self._on_host.copy_(on_device, non_blocking=True)
-            self._arrival = torch.accelerator.current_stream(on_device.device).record_event()
+            # In another thread, the end of a `torch.Event` would create a context on GPU 0.
+            self._arrival = torch.cuda.current_stream(on_device.device).record_event()
 
     def poll(self) -> bool | None:
         """Return whether the verdict is good, or None if the device has not come so far."""
@@ -44,5 +47,5 @@ class Verdict:
 
 
 @waits.reported
-def _wait_for(arrival: torch.Event) -> None:
+def _wait_for(arrival: Any) -> None:
     arrival.synchronize()

@@ -135,15 +135,16 @@ def num_collectives(group: Any) -> int:
     return int(group._get_sequence_number_for_group())
 
 
-def after_each_new_group(call: Callable[[Any, bool], None]) -> None:
-    """Call a function with each process group that this process joins from now on, as soon as torch
-    has made it. The second argument says whether the group was asked for with a `device_id`. This
-    replaces the function of an earlier call."""
+def around_each_new_group(before: Callable[[], None], after: Callable[[Any, bool], None]) -> None:
+    """Call these functions before and after torch makes a process group that this process joins.
+    The second one gets the group, and whether it was asked for with a `device_id`. This replaces
+    the functions of an earlier call."""
 
     def make_group(make: Any, /, *args: Any, **kwargs: Any) -> Any:
+        before()
         group, store = make(*args, **kwargs)
         if isinstance(group, distributed_c10d.ProcessGroup):
-            call(group, kwargs.get("device_id") is not None)
+            after(group, kwargs.get("device_id") is not None)
         return group, store
 
     _watch_of_groups.close()

@@ -481,6 +481,22 @@ int cuDevicePrimaryCtxRetain(void** context, int device) {
 }
 int cuCtxSetCurrent(void*) { return 0; }
 int cuCtxSynchronize() { return cudaDeviceSynchronize(); }
+// The event is reached when each stream of the device has done the work that it has now.
+int cuCtxRecordEvent(void*, cudaEvent_t event) {
+  NEEDS_CONTEXT;
+  std::vector<CUstream_st*> busy;
+  for (Lock lock(mutex); auto* stream : streams) {
+    if (stream->device != current_device) continue;
+    if (stream->capture) return cudaErrorStreamCaptureUnsupported;
+    if (stream->num_done != stream->num_queued) busy.push_back(stream);
+  }
+  *event = {std::make_shared<std::atomic<Clock::time_point>>()};
+  Work arrive = [time = event->time, left = std::make_shared<std::atomic<int>>(busy.size() + 1)] {
+    if (--*left == 0) *time = Clock::now();
+  };
+  for (auto* stream : busy) enqueue(stream, arrive);
+  return arrive(), 0;
+}
 int cuMemcpyHtoD_v2(void* to, const void* from, size_t num_bytes) {
   return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
 }
