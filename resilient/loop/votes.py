@@ -295,10 +295,12 @@ class Votes:
                 raise mistake
             client.wait_abort(self._generation, ABORT_WAIT_S)
         self._context.check(self._generation)
-        raise dist.DistError(
+        text = (
             "a vote of the ranks has failed without a fault: all ranks must start the same "
             "collectives before optimizer.step(), and before the commit, and abort no process group"
         )
+        say(text)  # the agent takes the error of a collective for a mere consequence
+        raise dist.DistError(text)
 
     def _watch_places(self) -> None:
         """End the generation if it stands still because the ranks are at different places.

@@ -63,6 +63,7 @@ def test_the_same_kills_do_damage_without_the_votes(launch):
 
 PLACES = {
     "gradients": (),
+    "gradients, with a gate": ("--fused",),
     "in-place": (),
     "after-step": ("--collectives", "after-step"),
     "after-step, for the first time": (),
@@ -88,6 +89,15 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     assert run.code == 0 and run.generations == 2, run.text()
     assert not wrong_states(run)
     assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
+    if "--fused" in arguments:
+        assert (run.out / "withheld-0").exists() or not IS_EMULATED, "the host has waited"
+        assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5, run.text()
+
+
+def test_a_word_that_meets_a_collective_of_the_script_ends_the_generation(launch):
+    run = launch(script=COUNTING, arguments=("--steps=8", "--strike=order"), num_ranks=3).wait()
+    assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()
+    assert "must start the same collectives" in run.stderr, run.text()
 
 
 def test_an_abort_between_the_vote_and_the_commit_loses_no_step(launch):

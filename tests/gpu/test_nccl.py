@@ -16,7 +16,7 @@ import pytest
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from tests.components.harness import Agent
-from tests.gpu import emulator
+from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
@@ -246,6 +246,81 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
     )
 
 
+@pytest.mark.parametrize("abort", ["nccl.aborts.begin()", "dist.group.WORLD.abort()"])
+def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any, abort: str):
+    python(
+        f"""
+        import ctypes, threading, torch.distributed as dist
+        from resilient import cuda_driver
+        from resilient.devices import groups, nccl
+        from resilient.devices.words import DeviceWords, word_of
+        from tests.support.waiting import wait_until
+        device = groups.pick_device(0)
+        nccl.take_over_groups(device, lambda: False)
+        groups.join_alone(device)
+        words, word = DeviceWords(device), word_of("", 0, 1)
+        assert words.add_up(word, words.add_up(word, None)).wait()
+        assert not words.add_up(word, words.add_up(word_of("", 0, 2), None)).wait()
+        libc, semaphore, side = ctypes.CDLL(None), (ctypes.c_int64 * 8)(), torch.cuda.Stream()
+        libc.sem_init(semaphore, 0, 0)
+        name = "{"cudaLaunchHostFunc" if IS_EMULATED else "cuLaunchHostFunc"}"
+        cuda_driver.call(name, ctypes.c_void_p(side.cuda_stream), libc.sem_wait, semaphore)
+        verdict = words.add_up(word, None)
+        assert verdict.poll() is None
+        threading.Thread(target=lambda: {abort}).start()
+        wait_until(lambda: not nccl.aborts.alive, "the abort")
+        libc.sem_post(semaphore)
+        assert not verdict.wait()
+        os._exit(0)
+        """
+    )
+
+
+def test_a_gate_gives_the_bits_of_torch_or_changes_nothing(python: Any) -> None:
+    python(
+        """
+        import functools
+        from torch.distributed.fsdp import fully_shard
+        from torch.optim import SGD, Adam, AdamW
+        from resilient.devices import groups
+        from resilient.devices.gate import Gate, has_gate
+        from resilient.state.snapshot import local_of
+        from resilient.state.verdict import Verdict
+        groups.join_alone(device := groups.pick_device(0))
+
+        def train(make, wrap, scales, *steps):
+            torch.manual_seed(0)
+            model, gate = wrap(torch.nn.Linear(2, 2, device=device)), Gate()
+            optimizer = make(model.parameters(), fused=True)
+            scaler = torch.amp.GradScaler(enabled=scales)
+            assert has_gate(optimizer)
+            optimizer.register_step_pre_hook(lambda *_: verdict and gate.attach(optimizer, verdict))
+            optimizer.register_step_post_hook(gate.detach)
+            for value, is_good in steps:
+                verdict = None if is_good is None else Verdict(torch.tensor(is_good, device=device))
+                scaler.scale(model(torch.full((2,), value, device=device)).sum()).backward()
+                scaler.step(optimizer), scaler.update(), optimizer.zero_grad()
+                assert not hasattr(optimizer, "found_inf")
+            rows = [(param, *state.values()) for param, state in optimizer.state.items()]
+            return [local_of(tensor).tolist() for row in rows for tensor in row]
+
+        plain, sgd = lambda model: model, functools.partial(SGD, momentum=0.9)
+        for case in (Adam, plain, True), (sgd, plain, False), (AdamW, fully_shard, False):
+            overflows = [(torch.inf, 1), (torch.inf, 0)] * case[2]
+            right = train(*case, (1.0, None), (2.0, None))
+            assert right and train(*case, (1.0, 1), (5.0, 0), *overflows, (2.0, 1)) == right, case
+
+        class Own(AdamW):
+            def step(self): ...
+
+        on_device, on_host = torch.ones(1, device=device), torch.ones(1)
+        assert not has_gate(AdamW([on_device])) and not has_gate(Own([on_device], fused=True))
+        assert not has_gate(AdamW([on_device, on_host], fused=True))
+        groups.leave()
+        """
+    )
+
+
 def test_a_communicator_that_a_cuda_graph_uses_is_not_revoked(python: Any) -> None:
     python(
         f"""
@@ -309,6 +384,7 @@ def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
             device = groups.pick_device(rank)
             nccl.set_up()
             nccl.take_over_groups(device, lambda: False)
+            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"  # as many scripts do
             groups.join(dist.FileStore("{tmp_path}/store"), rank, 2, device)
             dist.all_reduce(ones := torch.ones(3, device=device))
             assert ones[0].item() == 2

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-import resilient
+import resilient.loop.votes
 from resilient.loop.votes import Votes
 from resilient.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS, is_last_step, wait_at_gate
@@ -36,6 +36,7 @@ parser.add_argument("--collectives", nargs="*", choices=PLACES, default=[], help
 parser.add_argument("--strike", help="rank 1 dies once, instead of joining this collective")
 parser.add_argument("--no-votes", action="store_true", help="each rank trusts its own results")
 parser.add_argument("--odd-section", choices=("alone", "fails"), help="what rank 1 does in it")
+parser.add_argument("--fused", action="store_true", help="the verdict gates the optimizer")
 ARGS = parser.parse_args()
 
 
@@ -52,6 +53,10 @@ if ARGS.no_votes:
     Votes.wait_for_all = lambda votes, *_: votes._wait_for_device() or True
     Votes._cast = lambda *_, **__: None
     Votes._is_confirmed = lambda votes: True
+
+
+if ARGS.strike == "order":
+    resilient.loop.votes.ABORT_WAIT_S = 0.0  # none comes
 
 
 class Sum:
@@ -78,7 +83,10 @@ def note(name: str, text: str) -> None:
 def main(job: resilient.Job) -> None:
     net = torch.nn.Linear(8, 1, bias=False, device=job.device)
     torch.nn.init.zeros_(net.weight)
-    model, optimizer, total = DDP(net), torch.optim.SGD(net.parameters(), lr=1.0), Sum()
+    model, total = DDP(net), Sum()
+    optimizer = torch.optim.SGD(net.parameters(), lr=1.0, fused=ARGS.fused)
+    late = torch.nn.ParameterList([torch.zeros(1, device=job.device)])
+    second = torch.optim.SGD(late.parameters(), 1.0, momentum=0.5, dampening=0.5, fused=ARGS.fused)
     inputs = torch.full((1, 8), GRADIENT, device=job.device)
     first_three = dist.new_group([0, 1, 2]) if "subgroup" in ARGS.collectives else None
 
@@ -117,14 +125,16 @@ def main(job: resilient.Job) -> None:
         total.add(read(place, one, size) / size)
 
     def check() -> None:
-        weights = net.weight.flatten().tolist()
+        weights = net.state_dict()["weight"].flatten().tolist()  # this waits for the verdict
+        if ARGS.fused and late[0].item() != min(0, STRUCK_STEP - job.step):
+            note("wrong", f"rank {job.rank}, step {job.step}: {late[0]}")
         if set(weights) != {-GRADIENT * job.step} or total.value != total.num_terms:
             note("wrong", f"rank {job.rank}, step {job.step}: {weights}, {total.state_dict()}")
 
     optimizer.register_step_post_hook(lambda *_: add_one("optimizer"))
     if "task" in ARGS.collectives:
         job.every(2, lambda: add_one("task"), name="task")
-    job.protect(model=model, optimizer=optimizer, total=total)
+    job.protect(model=model, optimizer=optimizer, total=total, late=late, second=second)
     check()
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step
@@ -136,8 +146,15 @@ def main(job: resilient.Job) -> None:
         model(inputs).sum().backward()
         if is_struck("gradients"):
             read("gradients", net.weight.grad, GRADIENT)
+        if is_struck("order") and job.rank != 1:  # this meets the word of rank 1
+            dist.all_reduce(torch.ones((), dtype=torch.int64, device=job.device))
         optimizer.step()
         optimizer.zero_grad()
+        if ARGS.fused and step >= STRUCK_STEP:  # its state begins in the step of the fault
+            late[0].grad = torch.ones_like(late[0])
+            second.step()
+            if net.weight[0, 0] == -GRADIENT * step:
+                note(f"withheld-{job.rank}", "")
         if is_struck("slow-commit"):
             if job.rank == 1:
                 wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
