@@ -41,7 +41,7 @@ from resilient.protocol.model import ResumeKind
 from resilient.state import settings
 from resilient.state.gather import gather_words
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small.rank_state import EpochStart
+from resilient.state.small.record import EpochStart
 from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 

@@ -25,7 +25,7 @@ from resilient.protocol.model import ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.gather import gather_words
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small.rank_state import record_of
+from resilient.state.small.record import record_of
 from resilient.state.small.rng import set_seed
 from resilient.stderr import say
 

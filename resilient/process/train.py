@@ -82,7 +82,7 @@ from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.checkpoint_reader import step_to_resume
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
-from resilient.state.small.rank_state import by_sections, record_of
+from resilient.state.small.record import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import compiler, gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
@@ -684,7 +684,7 @@ class _Worker:
         context.protected.context.node, context.protected.context.rack = start.node, start.rack
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.rank_state.sender = RecordSender(connect)
+            context.protected.rank_state.writer.sender = RecordSender(connect)
         context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
         call = None
         try:
@@ -950,7 +950,7 @@ class _Worker:
         if harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
         state_copies = self._find_state_copies(start, call)
-        context.protected.rank_state.end_sending()
+        context.protected.rank_state.writer.end_sending()
         context.injector.reached("stopping", context.step)
         report: wire.Message
         if call is not None and (info := self._finding_of(call, error, harm)):
@@ -1054,7 +1054,7 @@ class _Worker:
         persisted = self._persisted_step()
         if info.harm is Harm.HARDWARE:
             self._distrust_arenas()
-        self._context.protected.rank_state.end_sending()
+        self._context.protected.rank_state.writer.end_sending()
         self._client.send(
             ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)
         )
@@ -1103,7 +1103,7 @@ class _Worker:
         client.leave()
         call.close()
         state_copies = context.protected.state_copies()
-        context.protected.rank_state.end_sending()
+        context.protected.rank_state.writer.end_sending()
         persisted = self._persisted_step()
         client.page.act(Activity.FINISHED)
         client.send(

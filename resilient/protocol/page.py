@@ -19,8 +19,12 @@ The page has five parts:
   of this part; see peer_page.py.
 
 A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
-A write replaces the oldest record, but never the newest one of the step before. So the last two
-steps are always there, and if the worker is killed while it writes, only this write is lost.
+A write replaces the oldest record, but spares the newest ones of the three steps before. So if the
+worker is killed while it writes, only this write is lost.
+
+The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
+state/small/record_writer.py. Such an area has the ticket, the tail, and then the worker's bytes.
+**The record counts only if its ticket is the sum of `ticket_base` and the words of the tail.**
 
 `pin` keeps the state of a step that is in a memory checkpoint for longer.
 """
@@ -39,12 +43,13 @@ from typing import NamedTuple
 
 from resilient.protocol.activity import Activity, ServiceUse, ServiceWait, Sight
 
-HEADER_BYTES = 8192
+HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
-NUM_RECORDS = 4
+NUM_RECORDS = 8
 NUM_PINS = 4  # further records
 MAX_STATE_BYTES = AREA_BYTES
 PAGE_BYTES = HEADER_BYTES + (NUM_RECORDS + NUM_PINS) * AREA_BYTES
+TICKET_BYTES, NO_TICKET = 8, b"\xff" * 8
 _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 
 # Indexes of the progress words.
@@ -53,8 +58,13 @@ _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 _IS_ONCE, _SHARD, _NUM_SHARDS, _HEAP_BYTES = range(19, 23)
 
-# Index of the first record. A record has four words: sequence number, step, length, checksum.
-_RECORDS, _RECORD_WORDS = 256, 4
+_NUM_SPARED = {1: 2, 2: 2, 3: 1}
+"""The number of records that a write spares, by their distance in steps. The newest record of a
+step may still lack its ticket, and the other ranks may be a step behind the GPU of this one."""
+
+# Index of the first record. Its words are the sequence number, the step, the length and the
+# checksum of the worker's bytes, and the length of the ticket with the tail.
+_RECORDS, _RECORD_WORDS = 192, 5
 _STARTS = range(_RECORDS, _RECORDS + (NUM_RECORDS + NUM_PINS) * _RECORD_WORDS, _RECORD_WORDS)
 _RECORD_STARTS, _PIN_STARTS = _STARTS[:NUM_RECORDS], _STARTS[NUM_RECORDS:]
 
@@ -278,28 +288,48 @@ class Page:
         self._words[_INJECTIONS] |= 1 << injection
         self._words[_FAULT_NS] = time.monotonic_ns()
 
-    def keep(self, step: int, data: bytes) -> int | None:
+    def keep(self, step: int, data: bytes, device_bytes: int = 0) -> int | None:
         """Keep the small state of the rank at a step.
+
+        Args:
+            device_bytes: the room for a ticket and a tail, in whole words.
 
         Returns:
             The number of its area. None: it is larger than MAX_STATE_BYTES, and is not kept.
         """
-        if len(data) > MAX_STATE_BYTES:
+        if len(data) + device_bytes > MAX_STATE_BYTES:
             return None
-        words = self._words
-        oldest_first = sorted(_RECORD_STARTS, key=words.__getitem__)
-        before = [its for its in oldest_first if words[its] and words[its + 1] == step - 1]
-        words[_SEQUENCE] += 1
-        record = oldest_first[before[-1:] == oldest_first[:1]]
-        self._write(record, words[_SEQUENCE], step, data)
-        return record
+        self._words[_SEQUENCE] += 1
+        self._write(area := self.next_area(step), self._words[_SEQUENCE], step, data, device_bytes)
+        return area
 
-    def _write(self, record: int, sequence: int, step: int, data: bytes) -> None:
+    def next_area(self, step: int) -> int:
+        """Return the area that `keep` would overwrite."""
+        words, to_spare = self._words, dict(_NUM_SPARED)
+        for record in sorted(_RECORD_STARTS, key=words.__getitem__)[::-1]:
+            if words[record] and to_spare.get(distance := step - words[record + 1]):
+                to_spare[distance] -= 1
+            else:
+                oldest = record
+        return oldest
+
+    def ticket_base(self, area: int) -> int:
+        """Return a number that no other record of this page has, and that looks random."""
+        return self._words[area] * 0x9E3779B97F4A7C15 % 2**63
+
+    def map_areas(self, num_bytes: int) -> dict[int, mmap.mmap]:
+        """Return a new mapping of the first bytes of each area that `keep` uses."""
+        return {a: mmap.mmap(self.fd, num_bytes, offset=_area_of(a)) for a in _RECORD_STARTS}
+
+    def _write(
+        self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
+    ) -> None:
         words, start = self._words, _area_of(record)
         words[record] = 0  # the record is invalid while it is being written
-        self._map[start : start + len(data)] = data
+        self._map[start : start + TICKET_BYTES] = NO_TICKET
+        self._map[start + device_bytes : start + device_bytes + len(data)] = data
         words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
-        words[record] = sequence
+        words[record + 4], words[record] = device_bytes, sequence
 
     def pin(self, step: int, data: bytes, others: Collection[int] = ()) -> int | None:
         """Keep the state of a step that is in a memory checkpoint. Return the same as `keep`.
@@ -402,12 +432,18 @@ class Page:
                 yield record, step, data
 
     def _read_record(self, record: int, step: int) -> bytes | None:
-        sequence, its_step, length, checksum = self._words[record : record + _RECORD_WORDS]
-        if sequence <= 0 or its_step != step or not 0 <= length <= MAX_STATE_BYTES:
+        words = self._words[record : record + _RECORD_WORDS].tolist()
+        sequence, its_step, length, checksum, device_bytes = words
+        is_within = 0 <= device_bytes <= device_bytes + length <= MAX_STATE_BYTES
+        if sequence <= 0 or its_step != step or not is_within or device_bytes % TICKET_BYTES:
             return None
         start = _area_of(record)
-        data = bytes(self._map[start : start + length])
-        return data if zlib.crc32(data) == checksum else None
+        if of_device := self._map[start : start + device_bytes]:
+            numbers = memoryview(of_device).cast("Q")
+            if numbers[0] != sum(numbers[1:], self.ticket_base(record)) % 2**64:
+                return None
+        data = self._map[start + device_bytes : start + device_bytes + length]
+        return data + of_device[TICKET_BYTES:] if zlib.crc32(data) == checksum else None
 
 
 def _area_of(record: int) -> int:

@@ -80,10 +80,21 @@ def dtype_of(name: str) -> torch.dtype:
 
 def node_of_tensor(tensor: torch.Tensor) -> Node:
     """Return a node with the content of a small tensor. On a GPU, this waits for the device."""
-    flat = tensor.detach().cpu().contiguous().view(-1)
+    return open_node_of(tensor.detach().cpu())
+
+
+def open_node_of(tensor: torch.Tensor) -> Node:
+    """Return the same as `node_of_tensor` without a wait, and so maybe with a hole."""
+    copy = tensor.detach().clone(memory_format=torch.contiguous_format)
+    return [dtype_name(tensor.dtype), list(tensor.shape), bytes_or_hole(copy)]
+
+
+def bytes_or_hole(copy: torch.Tensor) -> bytes | torch.Tensor:
+    """Return the bytes of a contiguous tensor to which nobody writes any more. Those on a device
+    stay there, as a *hole*; see small/record.py."""
     # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
-    data = flat.as_strided(flat.shape, (1,)).view(torch.uint8).numpy().tobytes()
-    return [dtype_name(tensor.dtype), list(tensor.shape), data]
+    data = copy.as_strided((copy.numel(),), (1,)).view(torch.uint8)
+    return data.numpy().tobytes() if data.is_cpu else data
 
 
 def tensor_of_node(node: Node) -> torch.Tensor:
@@ -241,9 +252,15 @@ def _unpack_items(mapping: Any, node: list[Any], start: int, get: Get) -> Any:
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode(value: Any) -> bytes:
-    """Return a node as bytes. It may also be a plain list or dict of nodes."""
+def encode(value: Any, place_of: Callable[[Any], Any] | None = None) -> bytes:
+    """Return a node as bytes. It may also be a plain list or dict of nodes.
+
+    Args:
+        place_of: returns the value that stands for a hole.
+    """
     try:
+        if place_of is not None:
+            return msgspec.msgpack.encode(value, enc_hook=place_of)
         return _encoder.encode(value)
     except (OverflowError, UnicodeEncodeError, TypeError) as error:
         raise ConfigError(f"the state cannot be encoded: {error}") from None

@@ -11,7 +11,6 @@ take part: entering a generation, committing a step, and leaving the generation.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from torch import Tensor, nn
@@ -81,6 +80,7 @@ class Protected:
         self.context, context.arena = context, arena
         self.rank_state = RankState(page, note, has_derived_random=derived_random)
         self.rank_state.withholds = context.withholds
+        self.rank_state.verdict = lambda: context.verdict
         self.live = live = LiveState(context, self.rank_state)
         self.poison = PoisonCheck(context, live, is_on=checks_finite)
         self.skipped = SkippedSteps(live)
@@ -239,6 +239,7 @@ class Protected:
         """
         self.live.settle()
         if (verdict := self.context.verdict) is not None and not verdict.wait():
+            self.rank_state.take_back()
             return False
         self.context.verdict = None
         return True
@@ -253,11 +254,6 @@ class Protected:
         if self.live.committed is not None and self.context.withholds(self.live.committed.step):
             self.sources.give_up()
         if (committed := self.live.committed) is not None:
-            if self.live.has_gradients() and committed.step + 1 not in self.rank_state.by_step:
-                # A fault has interrupted the step after a backward pass, so others may have
-                # committed it.
-                with suppress(ConfigError):  # a value that cannot be kept may have ended the call
-                    self.rank_state.keep_interrupted(committed.step + 1)
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
         if committed is not None and committed.is_dirty:

@@ -40,7 +40,7 @@ from resilient.state.places.checkpoint_reader import (
     read_record,
     read_tensors,
 )
-from resilient.state.small.rank_state import record_of
+from resilient.state.small.record import record_of
 from resilient.state.snapshot import Tensors
 from resilient.stderr import say
 

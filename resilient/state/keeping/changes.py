@@ -9,7 +9,7 @@ from __future__ import annotations
 from resilient.state import settings
 from resilient.state.keeping.live import LiveState
 from resilient.state.objects.values import load
-from resilient.state.small.rank_state import EpochStart
+from resilient.state.small.record import EpochStart
 
 
 class ScriptChanges:

@@ -23,7 +23,7 @@ from resilient.state.parts import Part
 from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest, steps_in
 from resilient.state.places.checkpoint_reader import is_superseded
-from resilient.state.small.rank_state import record_of
+from resilient.state.small.record import record_of
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""

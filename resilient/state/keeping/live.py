@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
-from operator import is_
+from operator import is_, itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -23,25 +23,21 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.state.committed import PARAMETERS, CommittedState, KnownWrites
-from resilient.state.encoding import encode
-from resilient.state.fingerprint import checksum, digest_of
+from resilient.state.encoding import bytes_or_hole, encode
+from resilient.state.fingerprint import checksum, hash_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.late_writes import LateWrites
 from resilient.state.manifest import Entry, Manifest, Metadata, Placement
 from resilient.state.moving import shard_checks
-from resilient.state.objects.optimizers import undivided_values
+from resilient.state.objects.optimizers import DeviceNumbers, undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import derived_checksums
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
 from resilient.state.places.frozen import FrozenParameters
-from resilient.state.small.rank_state import (
-    RankSnapshot,
-    RankState,
-    is_comparison_due,
-    num_sections_in,
-    with_digest,
-)
+from resilient.state.small.open_record import OpenRecord, OpenSnapshot
+from resilient.state.small.rank_state import RankSnapshot, RankState, is_comparison_due
+from resilient.state.small.record import num_sections_in, with_digest
 from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.verdict import Verdict
 from resilient.state.watch import WriteWatch
@@ -340,11 +336,11 @@ class LiveState:
         self.num_commits += 1
         if (verdict := self._context.verdict) is not None:
             self._open = _OpenStep(verdict, self._open.before if self._open else None)
-        # The record is written twice. Without the first one, a rank that dies while it reads its
-        # tensors would lose the end of its step.
-        state = self._record(step, of_rank := self.rank_state.commit(step))
-        if self.add_digest(state, of_rank):
-            self.rank_state.accept(step, state.snapshot.metadata.record)
+        # The host writes the record twice. Without the first one, a rank that dies while it reads
+        # its tensors would lose the end of its step.
+        of_rank = self.rank_state.commit(step, is_final=not self.takes_digests)
+        state = self._record(step, of_rank)
+        self.rank_state.amend(step, self.add_digest(state, of_rank))
         return state.snapshot
 
     @property
@@ -353,14 +349,16 @@ class LiveState:
         has_replicas = self.placement.num_shards < self._context.world_size
         return has_replicas and not (self.keeps_copy or self._context.verify_every)
 
-    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> bool:
-        """Put a digest of the state that replicas share into its record; see replicas.py.
+    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> OpenRecord:
+        """Put a digest of the state that replicas share into its record, and return this record.
 
-        This waits for the device. Return False if this rank needs no digest.
+        See replicas.py. The state must have come from `read` just now.
         """
+        snapshot = state.snapshot
+        assert isinstance(snapshot, OpenSnapshot) and snapshot.record is not None
+        record, metadata = snapshot.record, snapshot.known
         if not self.takes_digests:
-            return False
-        snapshot, metadata = state.snapshot, state.snapshot.metadata
+            return record
         large = self.rank_state.large_buffers() | of_rank.tensors
         optimizers = sorted(metadata.optimizers.items())
         groups = [group.hyperparameters for _, saved in optimizers for group in saved.groups]
@@ -373,10 +371,12 @@ class LiveState:
         ]
         states += sorted(undivided_values(metadata).items())
         values = encode([metadata.fields, groups, objects, states])
-        value = digest_of(state.watch.digest() + WriteWatch(large).digest() + values)
-        record = with_digest(metadata.record, snapshot.step, value)
-        snapshot.metadata = structs.replace(metadata, record=record)
-        return True
+        sums = [*state.watch.digests(), *(WriteWatch(large).digests() if large else ())]
+        numbers = [node[-1] for *_, node in sorted(record.draft.numbers, key=itemgetter(0))]
+        pieces = [hash_of(values), *map(bytes_or_hole, sums), *numbers]
+        draft = with_digest(record.draft, snapshot.step, pieces)
+        snapshot.record = OpenRecord(draft, record.verdict)
+        return snapshot.record
 
     def follow_modules(self) -> None:
         """Find the parts of the modules that the script has replaced since the last commit."""
@@ -432,8 +432,9 @@ class LiveState:
         registry = self.registry
         assert registry is not None
         (objects, others), fields = registry.read_objects(), of_rank.tensors
-        optimizers = {entry.name: entry.state_dict() for entry in registry.optimizers}
-        metadata = Metadata(objects, optimizers, of_rank.record, of_rank.fields, registry.made_as)
+        numbers: DeviceNumbers = []
+        optimizers = {entry.name: entry.state_dict(numbers) for entry in registry.optimizers}
+        metadata = Metadata(objects, optimizers, b"", of_rank.fields, registry.made_as)
         states = self._all_states(registry)
         of_buffers, of_fields = self._copies
         gate = self._gate if self._open and self._open.before else None
@@ -446,7 +447,11 @@ class LiveState:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
-        return CommittedState(StateSnapshot(step, metadata, *tensors, self._entries))
+        snapshot, record = OpenSnapshot(step, metadata, *tensors, self._entries), of_rank.record
+        if numbers:
+            record = OpenRecord(structs.replace(record.draft, numbers=numbers), record.verdict)
+        snapshot.record = record
+        return CommittedState(snapshot)
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
         """Return the state that the optimizers have read last, and update the entries."""

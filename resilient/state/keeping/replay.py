@@ -14,7 +14,7 @@ from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
 from resilient.state.keeping.changes import ScriptChanges
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState, host_copies
-from resilient.state.small.rank_state import EpochStart
+from resilient.state.small.record import EpochStart
 from resilient.state.snapshot import Tensors, local_of
 
 

@@ -32,7 +32,7 @@ from resilient.state.moving.sharding import divide
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
-from resilient.state.small.rank_state import StateDigest
+from resilient.state.small.record import StateDigest
 from resilient.state.snapshot import StateSnapshot
 
 

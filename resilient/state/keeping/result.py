@@ -21,7 +21,7 @@ from resilient.state.keeping.live import LiveState, host_copies
 from resilient.state.keeping.replay import Replay
 from resilient.state.objects.protectable import Replicated
 from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
-from resilient.state.small.rank_state import with_values_of
+from resilient.state.small.record import with_values_of
 from resilient.state.snapshot import StateSnapshot, local_of
 
 

@@ -30,7 +30,7 @@ from resilient.state.objects.shard import wrongly_derived
 from resilient.state.owners import Owners, find_owners
 from resilient.state.parts import Part
 from resilient.state.places import checkpoint_reader
-from resilient.state.small.rank_state import num_sections_in, record_of
+from resilient.state.small.record import num_sections_in, record_of
 from resilient.state.snapshot import StateSnapshot
 
 

@@ -17,6 +17,7 @@ from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.keeping.result import KeptResult
 from resilient.state.places.arena import Arena
+from resilient.state.small.open_record import without_waiting
 from resilient.torch_private.interception import unobserved
 
 
@@ -52,7 +53,7 @@ class Sealing:
                 self._fail(error)
 
     def _seal(self, arena: Arena, committed: CommittedState) -> None:
-        live, snapshot = self._live, committed.snapshot
+        live, snapshot = self._live, without_waiting(committed.snapshot)
         with unobserved(), torch.inference_mode(False), torch.no_grad():
             arena.seal(live.label_of(snapshot, "arena"), live.part_of(snapshot), committed.watch)
         committed.is_sealed, self._num_failures = True, 0

@@ -17,7 +17,7 @@ from resilient.state.keeping.memory import MemorySaver
 from resilient.state.keeping.replay import Replay
 from resilient.state.keeping.result import KeptResult
 from resilient.state.keeping.sealing import Sealing
-from resilient.state.small.rank_state import record_of
+from resilient.state.small.record import record_of
 from resilient.state.watch import WriteWatch
 
 
@@ -70,13 +70,12 @@ class SectionCommit:
         live.follow_modules()
         has_result = self._result.is_kept and self._result.is_returning
         of_rank, state = live.rank_state.read(), None
-        record = of_rank.record
         if not committed.is_dirty or has_result:
             self._replay.begin_batches()  # an epoch may have no batches
             state = live.read(committed.step, of_rank, is_apart=True)
             live.add_digest(state, of_rank)
             state = self._result.in_place_of(state.snapshot) if has_result else state
-            record = state.snapshot.metadata.record
+        record = of_rank.record.data() if state is None else state.snapshot.metadata.record
         self._section = _Section(committed.step, record, state)
         live.rank_state.prepare(committed.step, record)
 

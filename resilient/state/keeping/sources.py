@@ -23,7 +23,7 @@ from resilient.state.keeping.live import LiveState
 from resilient.state.keeping.sections import SectionCommit
 from resilient.state.moving.restore import Holdings
 from resilient.state.parts import Part
-from resilient.state.small.rank_state import num_sections_in
+from resilient.state.small.record import num_sections_in
 
 
 class StateSource(Protocol):

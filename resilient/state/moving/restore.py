@@ -50,12 +50,8 @@ from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.state.parts import Part, as_part
-from resilient.state.small.rank_state import (
-    RankState,
-    num_sections_in,
-    record_of,
-    without_generators,
-)
+from resilient.state.small.rank_state import RankState
+from resilient.state.small.record import num_sections_in, record_of, without_generators
 from resilient.state.snapshot import StateSnapshot, on_device
 
 OTHER_DIVISION = (
@@ -111,7 +107,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     division: StateDivision | None
     code: int
     place: tuple[tuple[int, ...], int] | None = None
-    version: tuple[int, int, bool] = (-1, -1, False)
+    version: tuple[int, int, bool, bool] = (-1, -1, False, False)
 
 
 class ArenaInRestore(Protocol):

@@ -31,7 +31,15 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
 from resilient.imports import is_script_module
-from resilient.state.encoding import decode, encode, node_of_tensor, pack, tensor_of_node, unpack
+from resilient.state.encoding import (
+    Node,
+    decode,
+    encode,
+    node_of_tensor,
+    pack,
+    tensor_of_node,
+    unpack,
+)
 from resilient.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
 from resilient.state.objects.marks import MAX_COMPARED
 from resilient.state.objects.walk import ATOMS, CONTAINERS, GENERATORS, OPAQUE, attributes_of
@@ -45,7 +53,7 @@ MAX_VISITS = 4
 """An anchor enters an object only under so many paths, because a graph has countless ones."""
 
 ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
-"""The sizes in `charged_size`. Python encodes each part by itself, and waits for each tensor."""
+"""The sizes in `charged_size`. Python encodes each part by itself, and copies each tensor."""
 
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
@@ -292,8 +300,14 @@ def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:
     Returns:
         b"" if its tensors and arrays have more than `max_bytes`, or if one of them is a DTensor.
     """
+    packed = pack_small(value, path, max_bytes)
+    return encode([packed[0], list(map(node_of_tensor, packed[1]))]) if packed else b""
+
+
+def pack_small(value: Any, path: str, max_bytes: float) -> tuple[Node, list[Tensor]] | None:
+    """Return the node and the tensors that `dump` encodes, or None if it returns b""."""
     if type(value) not in ATOMS and num_bytes_in(value) > max_bytes:
-        return b""
+        return None
     tensors: list[Tensor] = []
 
     def put(key: str, tensor: Tensor) -> str:
@@ -301,9 +315,7 @@ def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:
         return str(len(tensors) - 1)
 
     node = pack(value, path, put)
-    if any(map(is_dtensor, tensors)):
-        return b""
-    return encode([node, list(map(node_of_tensor, tensors))])
+    return None if any(map(is_dtensor, tensors)) else (node, tensors)
 
 
 def load(data: bytes) -> Any:

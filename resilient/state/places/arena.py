@@ -36,6 +36,7 @@ from resilient.state.blocks.storages import Block, Span, block_of, rounded_up
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part
+from resilient.state.small.open_record import closed_part
 from resilient.state.snapshot import Tensors
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.interception import plain_storage, use_expandable_segments
@@ -111,7 +112,7 @@ class _Content(NamedTuple):
         tensors = {name: self.tensor(name) for name in description.manifest.entries}
         copied = set(tensors).difference(*(device.checksums for device in description.devices))
         tensors |= {name: tensors[name].clone() for name in copied}
-        return Part(description.manifest, description.metadata, tensors)
+        return closed_part(Part(description.manifest, description.metadata, tensors))
 
     def is_intact(self) -> bool:
         """Return whether all tensors have the checksums of this seal. This reads them once."""

@@ -5,24 +5,27 @@ FSDP2 never does. So the statistics of BatchNorm, for example, differ at each co
 such buffers in its record; see rank_state.py. A replacement gets all others from another rank.
 
 A record is written and sent in each step, so it leaves out a *constant* buffer, such as a mask.
-Such a buffer has been equal on all ranks and unchanged since their first comparison. A `WriteWatch`
-shows its first change, which may happen on some ranks only. Their records then also have the old
-value, for the ranks that have not changed it.
+Such a buffer has been equal on all ranks and unchanged since their first comparison. Its first
+change may happen on some ranks only. Their records then also have the old value, for the ranks that
+have not changed it. The host cannot know of a change on a device. So there, the tail on the page
+has both values, and the reader compares them; see record.py.
 """
 
 from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterable, Mapping
+from operator import attrgetter
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from resilient.state.encoding import bytes_or_hole
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
+from resilient.state.small.record import OpenValue, OpenValues, closed_values
 from resilient.state.snapshot import Tensors
-from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import is_dtensor, module_buffers, submodules
 
 PREFIX = "buffers of "
@@ -34,8 +37,8 @@ _OLD = " before"  # ends the name of the old value of a field that was constant
 class ModuleBuffers(Fields):
     """The buffers of a module. All that have the same name in their submodules are one field.
 
-    So a field needs only one copy from the device. Its name ends with a checksum of the paths of
-    the submodules, because each stage of a pipeline has other ones.
+    So a field needs only one kernel. Its name ends with a checksum of the paths of the submodules,
+    because each stage of a pipeline has other ones.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -48,13 +51,14 @@ class ModuleBuffers(Fields):
             f"{name} #{zlib.crc32(' '.join(by_path).encode()):08x}": (name, [*by_path.values()])
             for name, by_path in owners.items()
         }
-        self._constants: dict[str, bytes] = {}  # the values of the constant fields
-        self._watch: WriteWatch | None = None  # of these fields, from the first comparison on
+        self._constants: dict[str, bytes | Tensor] = {}  # the values of the constant fields
+        self._is_sorted = False
+        self._large: list[str] = []  # the fields that the last call of `encoded` has left out
 
     def _buffers(self, field: str) -> list[Tensor]:
         """Return the buffers of a field. They are looked up, because scripts may replace them."""
         name, owners = self._places.get(field, ("", ()))
-        found = (module_buffers(owner).get(name) for owner in owners)
+        found = [buffers.get(name) for buffers in map(module_buffers, owners)]
         return [buffer for buffer in found if buffer is not None and buffer.numel()]
 
     def _by_name(self, fields: Iterable[str]) -> Tensors:
@@ -65,29 +69,28 @@ class ModuleBuffers(Fields):
             for index, buffer in enumerate(self._buffers(field))
         }
 
-    def _changed(self) -> set[str]:
-        """Return the constant fields that have other values now. This waits for the device."""
-        written = self._watch.written(self._by_name(self._constants)) if self._watch else ()
-        return {name.partition(" ")[2] for name in written}
-
     def sort(self, differing: Collection[str]) -> None:
-        """Find the constant fields, after the ranks have compared them."""
-        if self._watch is None:
-            self._constants = self._bytes_of(self._places)
-        for field in self._changed().union(differing):
-            self._constants.pop(field, None)
-        self._watch = WriteWatch(self._by_name(self._constants))
+        """Find the constant fields, after the ranks have compared them. This waits."""
+        fields = self._constants if self._is_sorted else self._places
+        now = {f: _content_of(self._buffers(f)) for f in fields if f not in differing}
+        self._constants = {
+            field: content
+            for field, content in now.items()
+            if len(content)
+            and (not self._is_sorted or _on_host(content) == _on_host(self._constants[field]))
+        }
+        self._is_sorted = True
 
     def large_fields(self) -> list[str]:
-        """Return the fields that are too large for a record."""
-        return [field for field in self._places if _size(self._buffers(field)) > MAX_SMALL_BYTES]
+        """Return the fields that were too large for the last record."""
+        return self._large
 
     def large(self) -> Tensors:
         """Return the buffers of the `large_fields`."""
-        return self._by_name(self.large_fields())
+        return self._by_name(self._large)
 
     def checksums(self) -> dict[str, int]:
-        """Return a checksum of each field, also of those that `read` leaves out."""
+        """Return a checksum of each field, also of those that `encoded` leaves out."""
         found = {}
         for field in self._places:
             sums = checksums_of({str(i): buffer for i, buffer in enumerate(self._buffers(field))})
@@ -95,21 +98,24 @@ class ModuleBuffers(Fields):
         return found
 
     def read(self) -> dict[str, Any]:
-        """Return the bytes of each small field that may differ between the ranks."""
-        changed = self._changed()
-        fields = (f for f in self._places if f in changed or f not in self._constants)
-        return self._bytes_of(fields) | {f + _OLD: self._constants[f] for f in sorted(changed)}
+        """Return nothing, because these fields need no conversion; see `encoded`."""
+        return {}
 
-    def _bytes_of(self, fields: Iterable[str]) -> dict[str, bytes]:
-        """Return the bytes of those fields that are small."""
-        found = {}
-        for field in fields:
-            buffers = self._buffers(field)
-            if 0 < _size(buffers) <= MAX_SMALL_BYTES:
-                parts = [b.detach().reshape(-1).contiguous().view(torch.uint8) for b in buffers]
-                data = torch.cat([part.to(parts[0].device) for part in parts])
-                found[field] = data.cpu().numpy().tobytes()
-        return found
+    def encoded(self) -> OpenValues:
+        """Return each small field that may differ between the ranks, as `dump` encodes bytes."""
+        values: OpenValues = {}
+        self._large = []
+        for field in self._places:
+            now, old = _content_of(buffers := self._buffers(field)), self._constants.get(field)
+            only_if = None if old is None else (old, now)
+            found: OpenValues = {} if old is None else {field + _OLD: OpenValue([old, []], only_if)}
+            if len(now):
+                found[field] = OpenValue([now, []], only_if)
+            elif buffers:
+                self._large.append(field)
+            has_holes = isinstance(now, Tensor) or isinstance(old, Tensor)
+            values.update(found if has_holes else closed_values(found))
+        return values
 
     def write(self, values: dict[str, Any]) -> None:
         for field, data in values.items():
@@ -127,5 +133,22 @@ def old_values_in(values: Mapping[str, bytes]) -> dict[str, bytes]:
     return {key.removesuffix(_OLD): values[key] for key in buffers}
 
 
+def _content_of(buffers: list[Tensor]) -> bytes | Tensor:
+    """Return `bytes_or_hole` for the buffers of a field, or b"" if they are large."""
+    if not 0 < _size(buffers) <= MAX_SMALL_BYTES:
+        return b""
+    kinds = set(map(attrgetter("dtype", "device", "ndim"), buffers))
+    if len(kinds) > 1:
+        parts = [b.detach().reshape(-1).contiguous().view(torch.uint8) for b in buffers]
+        buffers = [part.to(parts[0].device) for part in parts]
+    if buffers[0].ndim > 1:
+        buffers = list(map(torch.flatten, buffers))
+    return bytes_or_hole((torch.cat if buffers[0].ndim else torch.stack)(buffers).detach())
+
+
+def _on_host(content: bytes | Tensor) -> bytes:
+    return content if isinstance(content, bytes) else content.cpu().numpy().tobytes()
+
+
 def _size(buffers: list[Tensor]) -> int:
-    return sum(buffer.nbytes for buffer in buffers)
+    return sum(map(attrgetter("nbytes"), buffers))

@@ -2,14 +2,14 @@
 
 No other rank may have this state, so it must outlive the process. At each commit, the rank writes a
 `RankRecord` to the shared memory page that its agent holds, and sends it to the next node (see
-resilient/protocol/peer_page.py). **A record belongs to the rank, and not to a process or a node.**
+record_writer.py). **A record belongs to the rank, and not to a process or a node.**
 After a fault, each rank gets the newest record for its place, wherever it is; see restore.py. Each
 snapshot of the whole state also contains the record of the rank that has made it. This record is
 the *reference*. A rank is then in one of three situations:
 
 * It has its own complete record of the step. It continues with this record.
 * It is *behind*: it was interrupted in a step that other ranks have completed. It has the record
-  that it wrote before it sent its last gradients. Where this record equals that of the reference at
+  that it wrote before its vote. Where this record equals that of the reference at
   the same point, it takes the value of the reference. One line names these objects, because the
   ranks may have begun to differ in just this step.
 * Its record is *gone*, or it is a new rank. It takes the values of the reference that are equal on
@@ -39,13 +39,11 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.errors import ConfigError
 from resilient.protocol.page import Page
-from resilient.protocol.peer_page import RecordSender
 from resilient.state.encoding import Node, decode, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
 from resilient.state.gather import gather
-from resilient.state.manifest import Metadata
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.state.objects.attributes import (
     LATE,
@@ -57,22 +55,37 @@ from resilient.state.objects.attributes import (
     watch_hooks,
 )
 from resilient.state.objects.optimizers import ProtectedOptimizer
-from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields, StateDict
+from resilient.state.objects.plain import Fields, StateDict
 from resilient.state.objects.values import Converter, dump, load
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small.gradients import CARRIED
 from resilient.state.small.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
-from resilient.state.small.partial_loads import PartSums
+from resilient.state.small.open_record import OpenRecord
+from resilient.state.small.record import (
+    GENERATOR_KEYS,
+    Draft,
+    EpochStart,
+    OpenValue,
+    OpenValues,
+    RankRecord,
+    StateDigest,
+    Values,
+    by_sections,
+    draft_of,
+    open_value_of,
+    record_of,
+    with_changes,
+    with_generators,
+)
+from resilient.state.small.record_writer import RecordWriter
 from resilient.state.small.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.state.verdict import Verdict
 
 MAX_NAMED = 10
 """The largest number of values or ranks that one line lists."""
-
-MAX_EARLIER = 8
-"""The number of records within a step with which a rank that is behind is compared."""
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
@@ -93,78 +106,6 @@ _EFFECTS = {
 }
 """The effect and the advice for the reasons that need other ones than usual."""
 
-Values = dict[str, bytes]
-"""Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
-record, because it is large or begins again."""
-
-
-class EpochStart(msgspec.Struct, frozen=True, array_like=True):
-    """The small state with which the current epoch began.
-
-    Attributes:
-        step: the number of committed steps at that time.
-        generators: only those from which the code before the batches has drawn numbers.
-        schedules: see `ProtectedObjects.read_schedules`, with the tensors.
-        peeks: the places at which this code has read a batch without training on it.
-        rates: the hyperparameters that this code has set; see settings.py.
-    """
-
-    step: int
-    generators: Generators
-    values: Values
-    schedules: bytes
-    peeks: tuple[str, ...] = ()
-    rates: Values = {}
-
-
-class StateDigest(NamedTuple):
-    """A number for the large tensors of a rank, after a step and some sections."""
-
-    step: int
-    num_sections: int
-    value: int
-
-
-class RankRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The small state of one rank, after or within a step.
-
-    Attributes:
-        layout: the sizes of the mesh; see `Mesh`.
-        differing: the keys of the values that have differed between the ranks.
-        is_complete: False: the rank was still in the step.
-        earlier: for each value or generator that has changed after the rank sent its gradients, the
-            checksums that it had before. An incomplete record has those of the step before.
-        num_sections: the number of sections that the rank has ended after the step.
-        epoch_start: None outside of the batches of `job.epochs`.
-        rank: the place on this mesh for which the record was made.
-        generation: the generation that has made or restored the record.
-        of_loaders: `Hooks.own_state` of each protected loader.
-        digests: of the state that replicas have in common, in the last two versions; see
-            keeping/replicas.py.
-        unsaved: see left_out.py.
-        part_sums: see partial_loads.py. Only the rank that has made these values has them.
-    """
-
-    generators: Generators = Generators()
-    values: Values = {}
-    layout: tuple[int, ...] = ()
-    differing: frozenset[str] = frozenset()
-    is_complete: bool = True
-    earlier: dict[str, list[int]] = {}
-    num_sections: int = 0
-    epoch_start: EpochStart | None = None
-    rank: int = 0
-    generation: int = -1
-    of_loaders: Values = {}
-    digests: tuple[StateDigest, ...] = ()
-    unsaved: Unsaved = Unsaved()
-    part_sums: PartSums = {}
-
-    @property
-    def version(self) -> tuple[int, int, bool]:
-        """A key that is larger for the newer one of two records of the same rank and step."""
-        return self.num_sections, self.generation, self.is_complete
-
 
 class RankSnapshot(NamedTuple):
     """The share of `RankState` in a snapshot; see `Metadata`.
@@ -173,7 +114,7 @@ class RankSnapshot(NamedTuple):
         tensors: those of the large fields, by reference.
     """
 
-    record: bytes
+    record: OpenRecord
     fields: dict[str, Node]
     tensors: Tensors
 
@@ -210,58 +151,12 @@ class _Restored(NamedTuple):
     reference: RankRecord
 
 
-_encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(RankRecord)
-
-
-def record_of(data: bytes) -> RankRecord:
-    """Return the record with these bytes.
-
-    Raises:
-        CheckpointCorrupt: they are not a record.
-    """
-    try:
-        return _decoder.decode(data)
-    except msgspec.MsgspecError as error:
-        raise CheckpointCorrupt(f"the state of a rank cannot be read: {error}") from None
-
-
-def num_sections_in(metadata: Metadata) -> int:
-    """Return the number of sections after the step that a state includes."""
-    return record_of(metadata.record).num_sections
-
-
-def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
-    """Return the first of these records for each number of sections."""
-    return {record_of(data).num_sections: data for data in reversed(list(records))}
-
-
-def with_values_of(record: bytes, earlier: bytes) -> bytes:
-    """Return a record with the generators and the values of an earlier one."""
-    new, old = record_of(record), record_of(earlier)
-    new = replace(new, generators=old.generators, values=old.values, part_sums=old.part_sums)
-    return _encoder.encode(new)
-
-
-def with_digest(record: bytes, step: int, value: int) -> bytes:
-    """Return a complete record with the digest of its own version."""
-    old = record_of(record)
-    digests = (*old.digests[-1:], StateDigest(step, old.num_sections, value))
-    return _encoder.encode(replace(old, digests=digests))
-
-
-def without_generators(record: bytes) -> bytes:
-    """Return a record for a rank whose generators must get a new seed."""
-    return _encoder.encode(replace(record_of(record), generators=Generators(), of_loaders={}))
-
-
 class RankState:
     """Keeps the small state of this rank, for the life of the process.
 
     Attributes:
-        by_step: the newest encoded record of each of the last two steps.
         epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
         before_record: functions that bring `of_loaders` up to date.
-        sender: sends the records of this generation to the next node. None: there is none.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
         of_some: the names of the objects that only some ranks have or had; see owners.py.
@@ -276,18 +171,20 @@ class RankState:
     def __init__(
         self, page: Page | None, note: Callable[[str], None], *, has_derived_random: bool = False
     ) -> None:
-        self.by_step: dict[int, bytes] = {}
         self.epoch_start: EpochStart | None = None
         self.of_loaders: Values = {}
         self.before_record: list[Callable[[], None]] = []
-        self.sender: RecordSender | None = None
+        self.writer = RecordWriter(page)
         self.borrowed: list[tuple[int, bytes]] = []
         self.of_some: Collection[str] = ()
         self._page, self._note = page, note
         self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
+        self.verdict: Callable[[], Verdict | None] = lambda: None  # the same
         self._random = None if has_derived_random else RandomState()
-        self._committed = RankRecord()  # the newest complete record
-        self._within_step: list[RankRecord] = []  # the records since then
+        self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
+        self._before_vote: Draft | None = None  # of the step in progress
+        # The newest incomplete and complete record of the last steps, by step and `is_complete`.
+        self._records: dict[tuple[int, bool], OpenRecord] = {}
         self._differing: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
@@ -341,9 +238,7 @@ class RankState:
         for name, its in objects.items():
             if isinstance(its, nn.Module) and self._random is not None:  # else they are equal
                 self._objects[PREFIX + name] = ModuleBuffers(its)
-        copied = [
-            k for k, its in self._objects.items() if isinstance(its, (StateDict, ModuleBuffers))
-        ]
+        copied = [name for name, fields in self._objects.items() if isinstance(fields, StateDict)]
         self._converter = Converter(classifier.is_foreign, aliases, copied)
         # A reference to another protected object is no state of the object that has it.
         surroundings = Surroundings(
@@ -420,20 +315,27 @@ class RankState:
         self._objects, self._converter = {}, Converter()
         self._aliases, self._left_out, self._watchers, self._modules = NO_ALIASES, None, [], []
 
-    def _read(self, *, with_settings: bool = True) -> tuple[Values, dict[str, Any]]:
+    def _read(self) -> tuple[Values, dict[str, Any]]:
+        """Return the same as `_read_open`, without holes. This waits for the device."""
+        values, large = self._read_open()
+        return OpenRecord(draft_of(RankRecord(), values)).record().values, large
+
+    def _read_open(self, *, with_settings: bool = True) -> tuple[OpenValues, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`."""
-        values: Values = {}
+        values: OpenValues = {}
         large = {}
         self._aliases.follow_buffers()
         for name, fields in self._objects.items():
             if not with_settings and isinstance(fields, ModuleAttributes):
-                prefix = f"{name}."
-                values.update(i for i in self._committed.values.items() if i[0].startswith(prefix))
+                prefix, committed = f"{name}.", self._newest.draft.all_values
+                values.update(item for item in committed.items() if item[0].startswith(prefix))
                 continue
+            if isinstance(fields, ModuleBuffers):
+                values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
                 key = f"{name}.{field}" if field else name
                 plain = self._converter.to_plain(value, key)
-                values[key] = dump(plain, key, MAX_SMALL_BYTES)
+                values[key] = open_value_of(plain, key)
                 if not values[key]:
                     large[key] = plain
         return values, large
@@ -469,35 +371,60 @@ class RankState:
         Args:
             is_complete: the script has run all code of the step.
         """
-        values, _ = self._read(with_settings=is_complete)
-        record = self._record(values, is_complete)
+        values, _ = self._read_open(with_settings=is_complete)
+        draft = self._draft(values, is_complete)
         if not is_complete:
-            self._within_step = [*self._within_step[1 - MAX_EARLIER :], record]
-        self._store(step, record)
+            self._before_vote = draft
+        self._store(step, OpenRecord(draft, self.verdict() if is_complete else None))
 
-    def keep_interrupted(self, step: int) -> None:
-        """Do the same as `keep` after a fault, but name no attribute that only this call finds.
+    def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
+        """Write the complete record of a step, and return it with the large fields.
 
-        The interrupted code may have replaced one for a moment, as Lightning does with `forward`.
-        A lasting change is named by the rank that completes this step.
+        Args:
+            is_final: False: `amend` follows. A device then writes only the amended record.
         """
-        with suppress(RuntimeError):  # the fault may be one of the device
-            self._name_left_out(is_commit=False)
-        self.keep(step)
-        for watcher in self._watchers:
-            watcher.take_news(is_commit=False)
-
-    def commit(self, step: int) -> RankSnapshot:
-        """Write the complete record of a step, and return it with the large fields."""
         if is_comparison_due(step):
             self.look()
         self._has_unseen = not is_comparison_due(step)
-        values, large = self._read()
+        values, large = self._read_open()
         if self._left_out is not None:
             self._name_unrestored(self._left_out.commit())
-        self._accept(step, self._record(values, True))
+        record = OpenRecord(self._draft(values, True), self.verdict())
+        self._previous = self._newest
+        self._accept(step, record, writes=is_final or not record.needs_device)
         self._name_left_out(is_commit=True)
-        return self._for_snapshot(self.by_step[step], large)
+        return self._for_snapshot(record, large)
+
+    def amend(self, step: int, record: OpenRecord) -> None:
+        """Replace the record of the commit, unless this is the same one."""
+        if record is not self._newest:
+            self._accept(step, record)
+
+    def take_back(self) -> None:
+        """Undo the newest commit if its verdict is bad.
+
+        The record from before its vote stays, because other ranks may have a good verdict.
+        """
+        if (verdict := self._newest.verdict) is not None and not verdict.wait():
+            self._newest = self._previous
+
+    @property
+    def by_step(self) -> dict[int, bytes]:
+        """The newest record that counts for each of the last steps. This waits for the device."""
+        return {step: data for step in self._steps() if (data := self._own(step))}
+
+    def _steps(self) -> list[int]:
+        return sorted({step for step, _ in self._records})
+
+    def _own(self, step: int) -> bytes:
+        """Return one record of `by_step`, or b""."""
+        records = (self._records.get((step, is_complete)) for is_complete in (True, False))
+        return next((record.data() for record in records if record and record.counts()), b"")
+
+    @property
+    def _committed(self) -> RankRecord:
+        """The newest complete record. This waits for the device."""
+        return self._newest.record()
 
     def look(self) -> None:
         """Compare exactly what a step only glances at, and name changes; see attributes.py."""
@@ -522,7 +449,7 @@ class RankState:
         if not step or self._left_out is None:
             return {}
         found = self._left_out.restored(record.unsaved, record.part_sums)
-        has_looked = is_comparison_due(step) or step <= max(self.by_step, default=0)
+        has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
         for watcher in self._watchers:
             found |= watcher.blind_spots(has_looked=has_looked)
         return found
@@ -553,34 +480,35 @@ class RankState:
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
-        values, large = self._read()
+        values, large = self._read_open()
         if self._left_out is not None:
             self._left_out.end_section()
         self._name_left_out(is_commit=False)
-        record = replace(self._record(values, True), num_sections=self.num_sections + 1)
-        return self._for_snapshot(_encoder.encode(record), large)
+        draft = self._draft(values, True, self.num_sections + 1)
+        return self._for_snapshot(OpenRecord(draft), large)
 
     def prepare(self, step: int, data: bytes) -> None:
         """Write a record of a section to the page, because other ranks may end the section now."""
-        self._publish(step, data)
+        self._publish(step, OpenRecord(Draft(record_of(data))))
 
     def accept(self, step: int, data: bytes) -> None:
-        """Take this complete record as that of a step."""
-        self._accept(step, record_of(data))
+        """Take this complete and confirmed record as that of a step."""
+        self._accept(step, OpenRecord(Draft(record_of(data))))
 
-    def _accept(self, step: int, record: RankRecord) -> None:
-        self._committed, self._within_step = record, []
-        self._store(step, record)
+    def _accept(self, step: int, record: OpenRecord, *, writes: bool = True) -> None:
+        self._records[step, True], self._newest, self._before_vote = record, record, None
+        if writes:
+            self._publish(step, record)
         self._forget_other_steps(step)
 
     @property
     def num_sections(self) -> int:
         """The number of sections that have ended after the committed step."""
-        return self._committed.num_sections
+        return self._newest.draft.record.num_sections
 
     @property
     def digests(self) -> tuple[StateDigest, ...]:
-        """The digests in the record of the committed step."""
+        """The digests in the record of the committed step. This waits for the device."""
         return self._committed.digests
 
     def restored_digests(self) -> list[tuple[StateDigest, ...]]:
@@ -601,12 +529,12 @@ class RankState:
         The small fields are not read again. Some objects show a loaded state only after their next
         use, for example a stream of `datasets`.
         """
-        return self._for_snapshot(_encoder.encode(self._committed), self._read()[1])
+        return self._for_snapshot(self._newest, self._read_open()[1])
 
     def _forget_other_steps(self, step: int) -> None:
-        self.by_step = {its: data for its, data in self.by_step.items() if step - 1 <= its <= step}
+        self._records = {k: one for k, one in self._records.items() if step - 1 <= k[0] <= step}
 
-    def _for_snapshot(self, record: bytes, large: dict[str, Any]) -> RankSnapshot:
+    def _for_snapshot(self, record: OpenRecord, large: dict[str, Any]) -> RankSnapshot:
         tensors: Tensors = {}
 
         def put(key: str, tensor: Tensor) -> str:
@@ -618,38 +546,40 @@ class RankState:
         nodes = {name: pack(value, name, put) for name, value in large.items()}
         return RankSnapshot(record, nodes, tensors)
 
-    def _record(self, values: Values, is_complete: bool) -> RankRecord:
+    def _draft(
+        self, values: Mapping[str, bytes | OpenValue], is_complete: bool, num_sections: int = 0
+    ) -> Draft:
         for update in self.before_record:
             update()
-        generators, earlier = self._read_generators(), self._committed.earlier
-        if is_complete:
-            earlier = _changes_since(self._within_step, generators, values)
-        return RankRecord(
-            generators, values, self._layout, self._differing, is_complete, earlier, 0,
+        last, left_out = self._newest.draft, self._left_out
+        record = RankRecord(
+            self._read_generators(), {}, self._layout, self._differing, is_complete,
+            {} if is_complete else last.record.earlier, num_sections,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
-            self._committed.digests, self._left_out.for_record() if self._left_out else Unsaved(),
-            self._left_out.part_sums() if self._left_out and is_complete else {},
+            last.record.digests, left_out.for_record() if left_out else Unsaved(),
+            left_out.part_sums() if left_out and is_complete else {},
         )  # fmt: skip
+        draft = replace(draft_of(record, values), digests=last.digests)
+        if not is_complete:
+            return replace(draft, compared=last.compared)
+        return draft if self._before_vote is None else with_changes(draft, self._before_vote)
 
     def _read_generators(self) -> Generators:
         return Generators() if self._random is None else self._random.read()
 
-    def _store(self, step: int, record: RankRecord) -> None:
-        data = self.by_step[step] = _encoder.encode(record)
-        self._publish(step, data)
+    def _store(self, step: int, record: OpenRecord) -> None:
+        self._records.pop((step, True), None)
+        self._records[step, record.draft.record.is_complete] = record
+        self._publish(step, record)
 
-    def _publish(self, step: int, data: bytes, others: Collection[int] | None = None) -> None:
-        """Write a record to the page, and send it to the next node. With `others`, it is pinned."""
-        if (page := self._page) is None or self.withholds(step):
-            return
-        area = page.keep(step, data) if others is None else page.pin(step, data, others)
-        if area is not None and self.sender is not None:
-            self.sender.send(area, step, data, others)
+    def _publish(self, step: int, record: OpenRecord) -> None:
+        if not self.withholds(step):
+            self.writer.write(step, record, self._newest)
 
     def pin(self, step: int, others: Collection[int]) -> None:
         """Keep the records of `step` and `others` for longer, for their memory checkpoints."""
-        if step in self.by_step:
-            self._publish(step, self.by_step[step], others)
+        if not self.withholds(step) and (data := self._own(step)):
+            self.writer.pin(step, data, others)
 
     def begin_sending(self, step: int, predecessor: Page | None) -> None:
         """Send this rank's records of the resume point and its pins, and wait until they have left.
@@ -657,23 +587,16 @@ class RankState:
         The next node may be a new one. It must have them before it can get the state, because the
         job could then continue from this step without this node.
         """
-        if self._page is None or self.sender is None:
+        if self._page is None or (sender := self.writer.sender) is None:
             return
         for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
             if record_of(data).rank == self._rank:
-                self.sender.send(-1 - num_sections, step, data)  # no area has this number
+                sender.send(-1 - num_sections, step, data)  # no area has this number
         pinned = list(self._page.all_pinned())
         for area, its_step, data in pinned:
             if record_of(data).rank == self._rank:
-                self.sender.send(area, its_step, data, [its for _, its, _ in pinned])
-        self.sender.wait_sent()
-
-    def end_sending(self) -> None:
-        """Send the last records of the generation, because this rank may move to another node."""
-        if self.sender is not None:
-            self.sender.wait_sent()
-            self.sender.close()
-            self.sender = None
+                sender.send(area, its_step, data, [its for _, its, _ in pinned])
+        sender.wait_sent()
 
     def compare(self, group: Any) -> list[str]:
         """Find out which values differ between the ranks. Return the large ones. Collective."""
@@ -699,7 +622,7 @@ class RankState:
         if sums:  # no other rank could give the buffers of a module that only some ranks have
             alone = {key for key in sums if object_of(key.removeprefix(PREFIX)) in self.of_some}
             own = replace(own or empty, buffers=sums, differing=self._differing | alone)
-        found = [b"" if own is None else _encoder.encode(own)]
+        found = [b"" if own is None else encode(own)]
         if group is not None and dist.is_initialized():
             found = gather(found[0], group)
         distinct = {
@@ -715,11 +638,9 @@ class RankState:
 
     def begin(self, step: int = 0) -> None:
         """Take the current values as those of the first step."""
-        self._differing, self.epoch_start, self._within_step = frozenset(), None, []
-        self.of_loaders, self._committed = {}, replace(self._committed, digests=())
-        self._committed = self._record(self._first, True)
-        self._store(step, self._committed)
-        self._forget_other_steps(step)
+        self._differing, self.epoch_start, self._before_vote = frozenset(), None, None
+        self.of_loaders, self._newest = {}, OpenRecord(Draft())
+        self._accept(step, OpenRecord(self._draft(self._first, True)))
 
     def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's newest record of a step, from this process or from its predecessor.
@@ -737,8 +658,8 @@ class RankState:
 
     def _all_kept(self, step: int, predecessor: Page | None) -> list[bytes]:
         pages = [page for page in (self._page, predecessor) if page is not None]
-        own = [self.by_step[step]] if step in self.by_step else []
-        return [*own, *(data for page in pages for data in page.all_kept(step))]
+        own = [data] if (data := self._own(step)) else []
+        return [*own, *(kept for page in pages for kept in page.all_kept(step))]
 
     def offer(self, step: int, predecessor: Page | None = None) -> list[bytes]:
         """Return all records of a step that this process has, for any rank. Those of one page are
@@ -787,7 +708,7 @@ class RankState:
         self._restored = _Restored(step, own, reference)
         self._differing = reference.differing
         if own is not None:
-            self._differing |= own.differing | _diverged(own, reference).difference(_GENERATOR_KEYS)
+            self._differing |= own.differing | _diverged(own, reference).difference(GENERATOR_KEYS)
         record = self._choose()
         rank, generators = self._rank, record.generators
         if generators_of is not None:
@@ -810,7 +731,7 @@ class RankState:
         """
         (step, own, reference), data = self._restored, b""
         if own is not None and not own.is_complete:
-            taken = _in_common(own, reference, self._differing).difference(_GENERATOR_KEYS)
+            taken = _in_common(own, reference, self._differing).difference(GENERATOR_KEYS)
             data = encode(sorted({object_of(key.removeprefix(PREFIX)) for key in taken}))
         behind = {rank: its for rank, its in enumerate(gather(data, group)) if its}
         if self._rank == 0 and behind:
@@ -837,7 +758,7 @@ class RankState:
             is_of_other: the large fields come from another rank.
         """
         large = [key for key in self._differing if is_of_other and own.values.get(key) == b""]
-        if lost := [*self._lacking_in(own.values), *large]:
+        if lost := {*self._lacking_in(own.values), *large, *own.lost}:
             self._note(
                 f"rank {self._rank}: nobody holds its own {_listed(lost)} at step {step}. These "
                 "values begin again, or are those of another rank"
@@ -866,16 +787,15 @@ class RankState:
         summaries = self._exchange(summary if has_news else None, group)
         if self._differing != known and summary.checksums is None:
             record = self._choose()
-            new = self._differing - known
+            new = (self._differing if own is None else self._differing & own.lost) - known
             first = _without_buffers({key: self._first.get(key, b"") for key in new})
-            self._take(replace(record, values=record.values | first) if own is None else record)
-        self._store(step, self._committed)
-        self._forget_other_steps(step)
+            self._take(replace(record, values=record.values | first))
+        self._accept(step, self._newest)
         self.borrowed.clear()
         if self._rank == 0 and step:
             self._name_unrestored({k: v for one in summaries for k, v in one.unrestored.items()})
             self._name_the_others(step, summaries, reference.layout != self._layout)
-        return self.by_step[step]
+        return self._newest.data()
 
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
@@ -903,9 +823,9 @@ class RankState:
             start = start and replace(start, values=start.values | lacking)
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self._write(record.values, snapshot)
-        self.epoch_start, self._within_step = record.epoch_start, []
+        self.epoch_start, self._before_vote = record.epoch_start, None
         self.of_loaders = record.of_loaders
-        self._committed = replace(
+        record = replace(
             record,
             generators=self._read_generators(),
             layout=self._layout,
@@ -914,6 +834,7 @@ class RankState:
             generation=self._generation,
             digests=record.digests if record.layout == self._layout else (),
         )
+        self._newest = self._previous = OpenRecord(Draft(record))
 
     def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
         if self._random is not None and any(generators):
@@ -1004,7 +925,7 @@ class RankState:
             in_memory: the steps of the memory checkpoints that may become this checkpoint.
             on_disk: the step and the number of sections of a checkpoint that is known to be there.
         """
-        for step in sorted({*self.by_step, *in_memory}, reverse=True):
+        for step in sorted({*self._steps(), *in_memory}, reverse=True):
             # No rank has ended fewer sections than the last two of this one.
             newest = sorted(self._by_sections(step).items())[-2:]
             needed = {number: data for number, data in newest if (step, number) > on_disk}
@@ -1014,7 +935,7 @@ class RankState:
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
         """Write the record of one step to disk. The training does not wait for the storage."""
         self.look()
-        arguments = (disk, directory, step, {self.num_sections: self.by_step[step]})
+        arguments = (disk, directory, step, {self.num_sections: self._own(step)})
         threading.Thread(target=self._leave, args=arguments, daemon=True).start()
 
     def _leave(self, disk: Any, directory: str, step: int, records: dict[int, bytes]) -> bool:
@@ -1049,49 +970,31 @@ def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:
     )
 
 
-def _changes_since(
-    records: list[RankRecord], generators: Generators, values: Values
-) -> dict[str, list[int]]:
-    """Return `RankRecord.earlier` for the end of a step, within which these records were made."""
-    before = [its.values for its in records]
-    if any(its.generators != generators for its in records):  # few steps draw so late
-        values = _all_values(generators, values)
-        before = [_all_values(its.generators, its.values) for its in records]
-    changed = {key for its in before for key, _ in its.items() ^ values.items()}
-    return {key: [zlib.crc32(its.get(key, b"")) for its in before] for key in changed}
-
-
 def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:
     """Return the values that the reference has changed late in the step, and that a rank that is
     behind did not have in common with it before."""
-    own = _all_values(record.generators, record.values)
+    own = with_generators(record.generators, record.values)
     earlier = {} if record.is_complete else reference.earlier
-    return {key for key, its in earlier.items() if zlib.crc32(own.get(key, b"")) not in its}
+    known = earlier.keys() - record.lost
+    return {key for key in known if zlib.crc32(own.get(key, b"")) not in earlier[key]}
 
 
 def _in_common(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> set[str]:
     """Return the values that a rank that is behind takes from the reference."""
-    return reference.earlier.keys() - differing - _diverged(record, reference)
+    return {*reference.earlier, *record.lost} - differing - _diverged(record, reference)
 
 
 def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> RankRecord:
     """Return the record of a rank that is behind, with what it would have computed in the rest of
     the step, as far as this is known."""
-    own = _all_values(record.generators, record.values)
-    theirs = _all_values(reference.generators, reference.values)
+    own = with_generators(record.generators, record.values)
+    theirs = with_generators(reference.generators, reference.values)
     for key in _in_common(record, reference, differing):
         own.pop(key, None)
         own.update({key: theirs[key]} if key in theirs else {})
-    generators = Generators(*map(own.pop, _GENERATOR_KEYS))
+    generators = Generators(*map(own.pop, GENERATOR_KEYS))
     early = {"epoch_start": record.epoch_start, "of_loaders": record.of_loaders}
     return replace(reference, generators=generators, values=own, **early)
-
-
-_GENERATOR_KEYS = tuple(f".{name}" for name in Generators._fields)
-
-
-def _all_values(generators: Generators, values: Values) -> Values:
-    return dict(zip(_GENERATOR_KEYS, generators, strict=True), **values)
 
 
 def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
@@ -1109,6 +1012,7 @@ def _without_buffers(values: Values) -> Values:
 
 
 def _listed(items: Iterable[Any]) -> str:
-    names = [str(item).partition(" #")[0] for item in sorted(items)]  # see `ModuleBuffers`
+    # The name of a field of `ModuleBuffers` ends with a checksum.
+    names = list(dict.fromkeys(str(item).partition(" #")[0] for item in sorted(items)))
     more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
     return ", ".join(names[:MAX_NAMED]) + more

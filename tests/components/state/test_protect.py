@@ -1024,7 +1024,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     protected.disk.persist(7, str(tmp_path))
     first = torch.rand(3)
     for is_on_disk in (True, False):
-        protected.rank_state.by_step.clear()
+        protected.rank_state._records.clear()
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
         assert torch.equal(torch.rand(3), first) == is_on_disk
         assert any("seeded" in note for note in notes) != is_on_disk

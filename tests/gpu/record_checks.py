@@ -1,0 +1,159 @@
+"""The checks of test_records.py. Each of them runs in a process of its own."""
+
+from __future__ import annotations
+
+import ctypes
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+import resilient
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.page import Page
+from resilient.protocol.peer_page import RecordReceiver, RecordSender
+from resilient.state.objects.optimizers import hyperparameters_in
+from resilient.state.protect import Protected
+from resilient.state.small.open_record import closed_part, without_waiting
+from resilient.state.small.record import RankRecord, record_of
+from resilient.state.verdict import Verdict
+from tests.support.waiting import wait_until
+
+
+@contextmanager
+def stopped_gpu() -> Iterator[None]:
+    """Let the GPU begin the work of the block only after it. So a wait in the block never ends."""
+    libc, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+    libc.sem_init(semaphore, 0, 0)
+    assert libc.cudaLaunchHostFunc(None, libc.sem_wait, semaphore) == 0
+    try:
+        yield
+    finally:
+        libc.sem_post(semaphore)
+        torch.cuda.synchronize()
+
+
+class Rank:
+    """A replica with each kind of small state. It has made five steps, or none."""
+
+    def __init__(self, device: str = "cuda", num_steps: int = 5) -> None:
+        self.device, self.page, self.notes = device, Page.create(), []
+        self.model = nn.BatchNorm1d(3, device=device)
+        self.model.register_buffer("mask", torch.ones(3, 3, dtype=torch.bool, device=device))
+        self.stats = resilient.State(count=0, total=torch.zeros((), device=device))
+        self.rate = torch.ones((), device=device)
+        optimizer = torch.optim.SGD(self.model.parameters(), lr=self.rate)
+        objects = {"model": self.model, "sgd": optimizer, "stats": self.stats}
+        objects["scaler"] = torch.amp.GradScaler(device)
+        self.state = Protected(self.page, note=self.notes.append)
+        start = ResumePoint(ResumeKind.INITIAL, 0)
+        self.state.protect(objects, resume_point=start, rank=0, world_size=1)
+        self.state.context.world_size = 2
+        for step in range(1, num_steps + 1):
+            self.state.rank_state.compare(None)
+            self.step(step)
+            self.state.settle()
+
+    def step(self, step: int, verdict: int = 1) -> None:
+        self.model.running_mean += 1
+        self.model.num_batches_tracked += 1
+        self.stats.count += 1
+        self.state.rank_state.keep(step)
+        self.state.context.verdict = Verdict(torch.full((), verdict, device=self.device))
+        self.stats.total += step
+        self.model.last = self.stats.total * 2
+        self.rate /= 2
+        self.state.commit(step)
+
+    def restore(self, other: Rank, step: int, record: bytes) -> None:
+        self.state.rank_state.restore(other.state.live.snapshot(step), record)
+
+
+def a_step_does_not_wait_and_its_page_restores_a_new_process() -> None:
+    rank, new = Rank(), Rank(num_steps=0)
+    with stopped_gpu():
+        rank.model.mask.data.triu_()
+        rank.step(6)
+        rank.stats.total += 100  # this belongs to the next step
+        rank.rate += 100
+        assert rank.page.kept(6) is None
+    new.restore(rank, 6, rank.page.kept(6))
+    assert (new.stats.count, new.stats.total.item(), new.model.last.item()) == (6, 21, 42)
+    assert new.model.running_mean.tolist() == [6] * 3 and new.model.mask.sum() == 6
+    assert (
+        hyperparameters_in(rank.state.live.snapshot(6).metadata)["sgd.param_groups.0.lr"] == 2**-6
+    )
+    assert not new.notes
+
+
+def the_records_are_those_of_a_cpu() -> None:
+    def essence(record: RankRecord) -> tuple:
+        buffers = {key: data for key, data in record.values.items() if "buffers" in key}
+        return buffers, set(record.values), set(record.earlier), [d.step for d in record.digests]
+
+    found = []
+    for rank in Rank("cpu"), Rank():
+        rank.step(6)
+        torch.cuda.synchronize()
+        newest, *_, oldest = map(record_of, rank.page.all_kept(6))
+        found.append([essence(newest), essence(oldest)])
+    assert found[0] == found[1]
+    assert newest.earlier.keys() == oldest.earlier.keys() == {"stats.total", "model.last"}
+    assert not any("mask" in key for key in newest.values)
+
+
+def the_digest_shows_a_parameter_and_a_learning_rate() -> None:
+    ranks = [Rank() for _ in range(4)]
+    ranks[2].model.weight.data += 1
+    ranks[3].rate += 1
+    for rank in ranks:
+        rank.step(6)
+    torch.cuda.synchronize()
+    digests = [record_of(rank.page.kept(6)).digests for rank in ranks]
+    assert digests[0] == digests[1] and len(set(digests)) == 3
+
+
+def after_a_bad_verdict_the_record_from_before_the_vote_counts() -> None:
+    rank = Rank()
+    with stopped_gpu():
+        rank.step(6, verdict=0)
+    assert not rank.state.settle()
+    (record,) = map(record_of, rank.page.all_kept(6))
+    assert not record.is_complete and record == record_of(rank.state.rank_state.by_step[6])
+    assert rank.state.rank_state.digests[-1].step == 5
+
+
+def a_lost_node_leaves_the_values_of_the_host_and_names_the_others() -> None:
+    rank, new, peer, (ours, theirs) = Rank(), Rank(num_steps=0), Page.create(), socket.socketpair()
+    rank.state.rank_state.writer.sender = RecordSender(lambda: ours)
+    receiver = RecordReceiver(theirs, peer)
+
+    def newest() -> bytes | None:
+        receiver.receive()
+        return peer.kept(6)
+
+    with stopped_gpu():
+        rank.step(6)
+        wait_until(newest, "the outline")
+        outline = newest()
+    wait_until(lambda: record_of(newest()) == record_of(rank.page.kept(6)), "the whole record")
+    new.restore(rank, 6, outline)
+    assert (new.stats.count, new.stats.total.item()) == (6, 21)
+    (line,) = new.notes
+    assert "nobody holds its own" in line and "stats.total" in line and "stats.count" not in line
+
+
+def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
+    rank = Rank()
+    live = rank.state.live
+    with stopped_gpu():
+        rank.step(6)
+        sealed = live.part_of(without_waiting(snapshot := live.committed.snapshot))
+    for step in range(7, 14):
+        rank.state.settle()
+        rank.stats.growing = torch.ones(4 << step, device="cuda")
+        rank.step(step)
+    assert closed_part(sealed)[:2] == live.part_of(snapshot)[:2]
+    assert record_of(rank.state.rank_state.by_step[13]) == record_of(rank.page.kept(13))

@@ -1,0 +1,26 @@
+"""The GPU completes the records of its rank, and the host does not wait for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.gpu import record_checks as checks
+from tests.gpu.conftest import only_emulated
+
+pytestmark = pytest.mark.gpu
+
+
+@only_emulated  # a real driver may wait for the stopped stream when it loads a kernel
+@pytest.mark.parametrize(
+    "check",
+    [
+        checks.a_step_does_not_wait_and_its_page_restores_a_new_process,
+        checks.the_records_are_those_of_a_cpu,
+        checks.the_digest_shows_a_parameter_and_a_learning_rate,
+        checks.after_a_bad_verdict_the_record_from_before_the_vote_counts,
+        checks.a_lost_node_leaves_the_values_of_the_host_and_names_the_others,
+        checks.a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area,
+    ],
+)
+def test_records(python, check):
+    python(f"import {checks.__name__} as checks; checks.{check.__name__}()")
