@@ -30,8 +30,8 @@ from resilient_run.health import custom_checks, gpu
 from resilient_run.health.checks import (
     NUM_BAD,
     Check,
+    HealthVerdict,
     Standing,
-    Verdict,
     is_fit,
     standings,
     text_of,
@@ -43,7 +43,7 @@ from resilient_run.health.links import Links, read_links
 from resilient_run.health.threads import in_thread
 from resilient_run.options import Options
 
-_LOGGED = (Verdict.WARN, Verdict.EXCLUDE)
+_LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
 LINKS_EVERY_S = 2.0
 """The longest time between two readings of the links. A shorter interruption may be missed."""
 LONG_EVERY = 180
@@ -82,7 +82,7 @@ class Health:
         self._standings: dict[int | None, Standing] = {}  # by slot; None is the node
         self._before: Host | None = None
         self._last_checks: dict[str, list[Check]] = {}  # the last checks of each reader
-        self._noted: dict[tuple[str, int | None], Verdict] = {}
+        self._noted: dict[tuple[str, int | None], HealthVerdict] = {}
         self._has_begun = False
         self._held: list[ev.HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
@@ -167,7 +167,9 @@ class Health:
         for what, checks in found.items():
             self._long_checks += self._remember(f"long {what}", checks)
             for check in checks:
-                if check.verdict is Verdict.UNKNOWN:  # the user relies on it, and has waited for it
+                if (
+                    check.verdict is HealthVerdict.UNKNOWN
+                ):  # the user relies on it, and has waited for it
                     self._say(f"the long check has no result: {text_of(check)}")
 
     # ------------------------------------------------------------ links
@@ -184,14 +186,16 @@ class Health:
             with suppress(OSError):  # the last reading stays
                 found = await asyncio.wrap_future(in_thread(read_links))
                 checks = links.checks(found, self._variables(), time.monotonic())
-                bad = [check for check in checks if check.verdict is Verdict.EXCLUDE]
+                bad = [check for check in checks if check.verdict is HealthVerdict.EXCLUDE]
                 self._link_problem = text_of(bad[0]) if bad else ""
                 for check in checks:
                     was_bad = self._noted.get((check.name, None)) in _LOGGED
-                    if was_bad and check.verdict is Verdict.OK:
+                    if was_bad and check.verdict is HealthVerdict.OK:
                         self._say(f"{check.name} is good again")
                 # Only the leader excludes a node for its link, and says so.
-                self._note([replace(c, verdict=Verdict.WARN) if c in bad else c for c in checks])
+                self._note(
+                    [replace(c, verdict=HealthVerdict.WARN) if c in bad else c for c in checks]
+                )
             await asyncio.sleep(min(self._options.health_interval, LINKS_EVERY_S))
 
     # ------------------------------------------------------------ rounds
@@ -214,7 +218,7 @@ class Health:
     def _note(self, checks: Sequence[Check]) -> None:
         """Report new findings, each of them once, to the user and to the journal."""
         for check in checks:
-            if check.verdict is Verdict.UNKNOWN:
+            if check.verdict is HealthVerdict.UNKNOWN:
                 continue
             key = check.name, check.slot
             if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
@@ -237,7 +241,7 @@ class Health:
             checks = self._read_all()
         except Exception as error:
             # This is a bug in the checks, which must not affect the training.
-            checks = [Check("health", "not read", Verdict.UNKNOWN, repr(error))]
+            checks = [Check("health", "not read", HealthVerdict.UNKNOWN, repr(error))]
             checks += [one for reported in self._last_checks.values() for one in unread(reported)]
         checks += self._long_checks
         return [c for c in checks if c.slot is None or 0 <= c.slot < self._num_slots]
@@ -264,7 +268,7 @@ class Health:
         If the reader has not answered, the checks that it had in the last round are added as
         unknown.
         """
-        if checks and all(check.verdict is Verdict.UNKNOWN for check in checks):
+        if checks and all(check.verdict is HealthVerdict.UNKNOWN for check in checks):
             return checks + unread(self._last_checks.get(reader, ()))
         self._last_checks[reader] = checks
         return checks

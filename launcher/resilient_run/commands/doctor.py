@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from resilient_run.health import custom_checks
-from resilient_run.health.checks import Check, Verdict, is_fit
+from resilient_run.health.checks import Check, HealthVerdict, is_fit
 from resilient_run.health.gpu import gpu_checks
 from resilient_run.health.host import TIMEOUT_S, read_host
 from resilient_run.health.host_verdicts import judge
@@ -27,10 +27,10 @@ from resilient_run.health.threads import in_thread
 
 _DAY_S = 86_400.0
 _STYLES = {
-    Verdict.OK: "green",
-    Verdict.UNKNOWN: "dim",
-    Verdict.WARN: "yellow",
-    Verdict.EXCLUDE: "bold red",
+    HealthVerdict.OK: "green",
+    HealthVerdict.UNKNOWN: "dim",
+    HealthVerdict.WARN: "yellow",
+    HealthVerdict.EXCLUDE: "bold red",
 }
 
 

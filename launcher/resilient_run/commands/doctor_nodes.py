@@ -31,7 +31,7 @@ from resilient.resolver import without_name_servers
 from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
 from resilient_run.decisions.faults import node_test
-from resilient_run.health.checks import Check, Verdict, text_of
+from resilient_run.health.checks import Check, HealthVerdict, text_of
 from resilient_run.rendezvous.tcp.dns import as_address, resolve
 from resilient_run.rendezvous.tcp.served import is_served_here
 from resilient_run.zygote import zygote
@@ -108,7 +108,7 @@ def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
     """Take part in the test, and return whether all nodes have passed."""
     config = options.config
     checks = doctor.check_node(options.checkpoint_dir, options.health_check, options.long_check)
-    unfit = [check for check in checks if check.verdict is Verdict.EXCLUDE]
+    unfit = [check for check in checks if check.verdict is HealthVerdict.EXCLUDE]
     select.select([channel.socket], [], [])
     if (reply := channel.receive()) and isinstance(reply[0], zygote.ImportsDone) and reply[0].error:
         raise ConfigError(reply[0].error)
@@ -137,7 +137,7 @@ def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
     if serves:
         answers = [msgspec.json.decode(line, type=NodeAnswer) for line in lines]
         rows = verdicts(ring, {its.node: its for its in answers}, config.max_nodes)
-        has_passed = all(row.verdict in (Verdict.OK, Verdict.WARN) for row in rows)
+        has_passed = all(row.verdict in (HealthVerdict.OK, HealthVerdict.WARN) for row in rows)
         last_line = "all nodes have passed" if has_passed else "not all nodes have passed"
         doctor.show(rows, last_line, as_json=as_json)
         store.set("has passed", "yes" * has_passed)
@@ -214,22 +214,22 @@ def verdicts(ring: Sequence[str], answers: Mapping[str, NodeAnswer], num_nodes: 
         unexplained = (its.problem for its in result.links if its.partner not in found.bad)
         failure = next(filter(None, unexplained), "")
         if node in found.bad or answer.unfit:
-            verdict, reason = Verdict.EXCLUDE, found.bad.get(node) or answer.unfit[0]
+            verdict, reason = HealthVerdict.EXCLUDE, found.bad.get(node) or answer.unfit[0]
         elif node not in found.good or result.problem or result.note:
             outage = found.outage and f"many nodes fail the node test: {found.outage}"
             reason = (
                 result.problem or outage or failure or result.note or "no partner has tested it"
             )
-            verdict = Verdict.UNKNOWN
+            verdict = HealthVerdict.UNKNOWN
         elif failure:
-            verdict, reason = Verdict.WARN, f"it has passed with one partner only: {failure}"
+            verdict, reason = HealthVerdict.WARN, f"it has passed with one partner only: {failure}"
         else:
-            verdict, reason = Verdict.OK, ""
+            verdict, reason = HealthVerdict.OK, ""
         rows.append(Check(one_line(node), one_line(", ".join(times)), verdict, one_line(reason)))
     if len(ring) < num_nodes:
         reading = f"{len(ring)} of {num_nodes} have come"
         reason = "start the command on all nodes, or give a longer --rendezvous-timeout"
-        rows.append(Check("nodes", reading, Verdict.UNKNOWN, reason))
+        rows.append(Check("nodes", reading, HealthVerdict.UNKNOWN, reason))
     return rows
 
 

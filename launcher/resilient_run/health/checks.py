@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 
-class Verdict(enum.Enum):
+class HealthVerdict(enum.Enum):
     """Consequence of a health check, from the mildest to the most severe.
 
     UNKNOWN means that there was no reading. This is reported, and has no other consequence.
@@ -37,22 +37,22 @@ class Check:
 
     name: str
     reading: str
-    verdict: Verdict
+    verdict: HealthVerdict
     reason: str = ""
     slot: int | None = None
 
 
-_ORDER = tuple(Verdict)
+_ORDER = tuple(HealthVerdict)
 
 
-def worst(checks: Iterable[Check]) -> Verdict:
+def worst(checks: Iterable[Check]) -> HealthVerdict:
     """Return the most severe verdict; OK if there are no checks."""
-    return max((check.verdict for check in checks), key=_ORDER.index, default=Verdict.OK)
+    return max((check.verdict for check in checks), key=_ORDER.index, default=HealthVerdict.OK)
 
 
 def is_fit(checks: Iterable[Check]) -> bool:
     """Return whether a rank may be placed where these checks were made."""
-    return worst(checks) is not Verdict.EXCLUDE
+    return worst(checks) is not HealthVerdict.EXCLUDE
 
 
 def unread(checks: Iterable[Check]) -> list[Check]:
@@ -60,7 +60,7 @@ def unread(checks: Iterable[Check]) -> list[Check]:
 
     Without them, its silence would look like a check without findings.
     """
-    return [replace(check, verdict=Verdict.UNKNOWN) for check in checks]
+    return [replace(check, verdict=HealthVerdict.UNKNOWN) for check in checks]
 
 
 NUM_BAD, NUM_CLEAN = 2, 3
@@ -92,9 +92,9 @@ class Standing:
     def after(self, checks: Iterable[Check], num_bad: int = NUM_BAD) -> Standing:
         """Return the new standing after one more round of checks of the same node or slot."""
         checks = list(checks)
-        bad = next((check for check in checks if check.verdict is Verdict.EXCLUDE), None)
+        bad = next((check for check in checks if check.verdict is HealthVerdict.EXCLUDE), None)
         if bad is None and self.because is not None:
-            unknown = {check.name for check in checks if check.verdict is Verdict.UNKNOWN}
+            unknown = {check.name for check in checks if check.verdict is HealthVerdict.UNKNOWN}
             if self.because.name in unknown:
                 return self
         because = bad or self.because

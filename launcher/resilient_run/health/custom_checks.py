@@ -34,7 +34,7 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.health.probes import subprocess_guard
 from resilient_run.health.threads import in_thread
 from resilient_run.lifeline import Lifeline
@@ -48,7 +48,7 @@ LONG_GRACE_S = 10.0
 a daemon, and would continue after SIGKILL."""
 MAX_TEXT = 300
 MAX_KEPT_BYTES = 64 << 10
-_BY_CODE = {0: Verdict.OK, 1: Verdict.WARN, 2: Verdict.EXCLUDE}
+_BY_CODE = {0: HealthVerdict.OK, 1: HealthVerdict.WARN, 2: HealthVerdict.EXCLUDE}
 
 
 def entry_points() -> list[str]:
@@ -111,16 +111,18 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
     try:
         answer = run_guarded(command, timeout_s, stopped)
     except OSError as error:
-        return [Check(name, "not run", Verdict.UNKNOWN, error.strerror or str(error))]
+        return [Check(name, "not run", HealthVerdict.UNKNOWN, error.strerror or str(error))]
     if answer is None:
         why = f"the check has not answered in {timeout_s:g} s, and was killed"
-        return [Check(name, "no answer", Verdict.UNKNOWN, why)]
+        return [Check(name, "no answer", HealthVerdict.UNKNOWN, why)]
     code, out, err = answer
     if not is_script(what) and code == 0:
         return _read(name, out)
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
-    verdict = _BY_CODE.get(code, Verdict.UNKNOWN) if is_script(what) else Verdict.UNKNOWN
+    verdict = (
+        _BY_CODE.get(code, HealthVerdict.UNKNOWN) if is_script(what) else HealthVerdict.UNKNOWN
+    )
     output = (lines[1:] or err.strip().splitlines()[-1:]) if code else []
     why = (output[-1] if output else f"exit code {code}")[:MAX_TEXT] if code else ""
     return [Check(name, reading, verdict, why)]
@@ -205,18 +207,18 @@ def _read(name: str, out: str) -> list[Check]:
         return [replace(check, name=check.name or name) for check in checks]
     except msgspec.DecodeError as error:
         why = f"the output of the check is invalid: {error}"
-        return [Check(name, "no answer", Verdict.UNKNOWN, why)]
+        return [Check(name, "no answer", HealthVerdict.UNKNOWN, why)]
 
 
 def _checks_of(answer: Any) -> list[Check]:
     """Convert the result of a function to checks. The name "" stands for the name of the
     function."""
     if answer is None or answer is True:
-        return [Check("", "fit", Verdict.OK)]
+        return [Check("", "fit", HealthVerdict.OK)]
     if answer is False:
-        return [Check("", "not fit", Verdict.EXCLUDE, "the check has returned False")]
+        return [Check("", "not fit", HealthVerdict.EXCLUDE, "the check has returned False")]
     if isinstance(answer, str):
-        return [Check("", "warning", Verdict.WARN, answer)]
+        return [Check("", "warning", HealthVerdict.WARN, answer)]
     if isinstance(answer, Check):
         return [answer]
     checks = list(answer)

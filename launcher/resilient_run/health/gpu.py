@@ -24,7 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.health.gpu_verdicts import (
     Device,
     complete,
@@ -170,15 +170,15 @@ class Gpus:
         found = self.read(ours, timeout_s)
         if found.state is ProbeStatus.STUCK:
             why = "the driver hangs, or does not fit its library: restart the machine"
-            return [Check("gpu.answers", found.problem, Verdict.EXCLUDE, why)]
+            return [Check("gpu.answers", found.problem, HealthVerdict.EXCLUDE, why)]
         if found.state is ProbeStatus.LATE:
-            return [Check("gpu.answers", found.problem, Verdict.UNKNOWN)]
+            return [Check("gpu.answers", found.problem, HealthVerdict.UNKNOWN)]
         if found.state is ProbeStatus.ABSENT:
             reading = f"no GPU checks: {found.problem}"
             if _DRIVER.exists():
                 why = "there is an NVIDIA driver, but its devices cannot be checked"
-                return [Check("gpu.driver", reading, Verdict.WARN, why)]
-            return [Check("gpu.driver", reading, Verdict.UNKNOWN)]
+                return [Check("gpu.driver", reading, HealthVerdict.WARN, why)]
+            return [Check("gpu.driver", reading, HealthVerdict.UNKNOWN)]
         devices = [
             since(device, self._before.get(device.uuid))
             for device in complete(found.devices, self._before)
@@ -193,7 +193,7 @@ class Gpus:
                 checks += judge(device, slot)
         missing = judge_count(found.count, _num_on_bus(), len(seen), num_slots)
         checks += [missing] if missing is not None else []
-        return checks or [Check("gpu.driver", "no GPU is visible here", Verdict.OK)]
+        return checks or [Check("gpu.driver", "no GPU is visible here", HealthVerdict.OK)]
 
     def close(self) -> None:
         process, self._process = self._process, None

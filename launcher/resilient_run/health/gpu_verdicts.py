@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from resilient_run.health.checks import Check, Verdict, worst
+from resilient_run.health.checks import Check, HealthVerdict, worst
 from resilient_run.health.xid import xid
 
 _HOT_K = 5  # warn if the device is this close to the temperature at which it slows down
@@ -99,7 +99,7 @@ def since(device: Device, before: Device | None) -> Device:
     if before is None or device.error:
         return device
     stay = () if _was_reset(device, before) else before.xids
-    grave = tuple(code for code in stay if xid(code).verdict is Verdict.EXCLUDE)
+    grave = tuple(code for code in stay if xid(code).verdict is HealthVerdict.EXCLUDE)
     were_up = {name for name, is_up in (before.links or {}).items() if is_up}
     down = [name for name, is_up in (device.links or {}).items() if not is_up]
     return replace(
@@ -152,9 +152,9 @@ def judge(device: Device, slot: int | None = None) -> list[Check]:
     """
     if device.error:
         why = "it does not answer: reset it, or restart the machine"
-        return [Check("gpu.answers", device.error, Verdict.EXCLUDE, why, slot)]
+        return [Check("gpu.answers", device.error, HealthVerdict.EXCLUDE, why, slot)]
     found = [
-        Check("gpu.answers", f"{device.name} {device.uuid}", Verdict.OK, "", slot),
+        Check("gpu.answers", f"{device.name} {device.uuid}", HealthVerdict.OK, "", slot),
         _recovery(device, slot),
         _ecc(device, slot),
         _remap(device, slot),
@@ -184,7 +184,7 @@ def judge_count(
         return None
     why = "ranks share the other GPUs, and are slow: look for the missing ones in the kernel's log "
     why += "(dmesg), unless the container was given fewer GPUs"
-    return Check("gpu.count", f"{num_answering} of {num_on_bus}", Verdict.WARN, why)
+    return Check("gpu.count", f"{num_answering} of {num_on_bus}", HealthVerdict.WARN, why)
 
 
 def _recovery(device: Device, slot: int | None) -> Check | None:
@@ -193,9 +193,9 @@ def _recovery(device: Device, slot: int | None) -> Check | None:
     needs = RECOVERIES.get(device.recovery, f"recovery action {device.recovery}")
     reading = f"needs {needs}"
     if device.recovery == _NOTHING:
-        return Check("gpu.recovery", reading, Verdict.OK, "", slot)
+        return Check("gpu.recovery", reading, HealthVerdict.OK, "", slot)
     why = f"the driver says that it needs {needs}"
-    verdict = Verdict.WARN if device.recovery == _WHEN_IDLE else Verdict.EXCLUDE
+    verdict = HealthVerdict.WARN if device.recovery == _WHEN_IDLE else HealthVerdict.EXCLUDE
     return Check("gpu.recovery", reading, verdict, why, slot)
 
 
@@ -205,12 +205,12 @@ def _ecc(device: Device, slot: int | None) -> Check | None:
         return None
     reading = f"{now} uncorrected, {device.ecc_corrected or 0} corrected"
     if now == 0:
-        return Check("gpu.ecc", reading, Verdict.OK, "", slot)
+        return Check("gpu.ecc", reading, HealthVerdict.OK, "", slot)
     if device.recovery == _NOTHING:
         why = "its memory returned wrong data; the driver says that this affects only one process"
-        return Check("gpu.ecc", reading, Verdict.WARN, why, slot)
+        return Check("gpu.ecc", reading, HealthVerdict.WARN, why, slot)
     why = "its memory returned wrong data that could not be corrected: reset the device"
-    return Check("gpu.ecc", reading, Verdict.EXCLUDE, why, slot)
+    return Check("gpu.ecc", reading, HealthVerdict.EXCLUDE, why, slot)
 
 
 def _remap(device: Device, slot: int | None) -> Check | None:
@@ -218,11 +218,11 @@ def _remap(device: Device, slot: int | None) -> Check | None:
         return None
     if device.remap_failed:
         why = "a bad row of its memory could not be replaced: replace the device"
-        return Check("gpu.row_remap", "failed", Verdict.EXCLUDE, why, slot)
+        return Check("gpu.row_remap", "failed", HealthVerdict.EXCLUDE, why, slot)
     if device.remap_pending:
         why = "a bad row of its memory is replaced at the next reset: reset it when it is idle"
-        return Check("gpu.row_remap", "pending", Verdict.WARN, why, slot)
-    return Check("gpu.row_remap", "nothing pending", Verdict.OK, "", slot)
+        return Check("gpu.row_remap", "pending", HealthVerdict.WARN, why, slot)
+    return Check("gpu.row_remap", "nothing pending", HealthVerdict.OK, "", slot)
 
 
 def _xids(device: Device, slot: int | None) -> Check | None:
@@ -244,14 +244,14 @@ def _links(device: Device, slot: int | None) -> Check | None:
     reading = f"{len(device.links) - len(down)} of {len(device.links)} up"
     if device.lost_links:
         why = f"link {device.lost_links[0]} went down: collectives over it fail or are slow; "
-        return Check("gpu.nvlink", reading, Verdict.EXCLUDE, why + "reset the GPU", slot)
+        return Check("gpu.nvlink", reading, HealthVerdict.EXCLUDE, why + "reset the GPU", slot)
     if device.new_link_errors:
         why = f"{device.new_link_errors} new errors on its links: collectives may be slow"
-        return Check("gpu.nvlink", reading, Verdict.WARN, why, slot)
+        return Check("gpu.nvlink", reading, HealthVerdict.WARN, why, slot)
     if down and len(down) < len(device.links):
         why = f"links {', '.join(down)} are down: check whether its neighbours report this, too"
-        return Check("gpu.nvlink", reading, Verdict.WARN, why, slot)
-    return Check("gpu.nvlink", reading, Verdict.OK, "", slot)
+        return Check("gpu.nvlink", reading, HealthVerdict.WARN, why, slot)
+    return Check("gpu.nvlink", reading, HealthVerdict.OK, "", slot)
 
 
 def _pcie(device: Device, slot: int | None) -> Check | None:
@@ -263,11 +263,11 @@ def _pcie(device: Device, slot: int | None) -> Check | None:
         reading += f", generation {device.pcie_gen} of {device.pcie_gen_max}"
         if device.is_busy and device.pcie_gen < device.pcie_gen_max:
             why = "its PCIe connection is slower than possible: check the card and its slot"
-            return Check("gpu.pcie", reading, Verdict.WARN, why, slot)
+            return Check("gpu.pcie", reading, HealthVerdict.WARN, why, slot)
     if width < width_max:
         why = "its PCIe connection uses fewer lanes than possible: check the card and its slot"
-        return Check("gpu.pcie", reading, Verdict.WARN, why, slot)
-    return Check("gpu.pcie", reading, Verdict.OK, "", slot)
+        return Check("gpu.pcie", reading, HealthVerdict.WARN, why, slot)
+    return Check("gpu.pcie", reading, HealthVerdict.OK, "", slot)
 
 
 def _throttle(device: Device, slot: int | None) -> Check | None:
@@ -276,11 +276,11 @@ def _throttle(device: Device, slot: int | None) -> Check | None:
     reading = ", ".join(device.throttles) or "none"
     if set(device.throttles) & set(HEAT):
         why = "it is slowed down because of heat: look at the cooling"
-        return Check("gpu.throttle", reading, Verdict.WARN, why, slot)
+        return Check("gpu.throttle", reading, HealthVerdict.WARN, why, slot)
     if set(device.throttles) & set(SLOWDOWN):
         why = "the hardware slows it down: look at its power supply"
-        return Check("gpu.throttle", reading, Verdict.WARN, why, slot)
-    return Check("gpu.throttle", reading, Verdict.OK, "", slot)
+        return Check("gpu.throttle", reading, HealthVerdict.WARN, why, slot)
+    return Check("gpu.throttle", reading, HealthVerdict.OK, "", slot)
 
 
 def _memory(device: Device, slot: int | None) -> Check | None:
@@ -291,8 +291,8 @@ def _memory(device: Device, slot: int | None) -> Check | None:
     other = device.other_bytes or 0
     if other * 20 > device.memory_bytes:
         why = f"other processes have {other / _GIB:.1f} GiB of it: end them, or use another device"
-        return Check("gpu.memory", reading, Verdict.WARN, why, slot)
-    return Check("gpu.memory", reading, Verdict.OK, "", slot)
+        return Check("gpu.memory", reading, HealthVerdict.WARN, why, slot)
+    return Check("gpu.memory", reading, HealthVerdict.OK, "", slot)
 
 
 def _temperature(device: Device, slot: int | None) -> Check | None:
@@ -302,8 +302,8 @@ def _temperature(device: Device, slot: int | None) -> Check | None:
     reading = f"{device.temperature_c} °C" + (f" of {limit} °C" if limit else "")
     if limit and device.temperature_c >= limit - _HOT_K:
         why = "it is about to be slowed down because of heat: look at the cooling"
-        return Check("gpu.temperature", reading, Verdict.WARN, why, slot)
-    return Check("gpu.temperature", reading, Verdict.OK, "", slot)
+        return Check("gpu.temperature", reading, HealthVerdict.WARN, why, slot)
+    return Check("gpu.temperature", reading, HealthVerdict.OK, "", slot)
 
 
 # ---------------------------------------------------------------- which device a rank has

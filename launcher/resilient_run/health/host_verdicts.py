@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 
 GIB = 1 << 30
 
@@ -83,11 +83,11 @@ def _memory(host: Host) -> Check:
     reading = f"{_size(free)} of {_size(total)} free"
     if share < MEMORY_LEAST:
         why = "the kernel is about to kill a process: give the job more memory, or let it use less"
-        return Check("host.memory", reading, Verdict.EXCLUDE, why)
+        return Check("host.memory", reading, HealthVerdict.EXCLUDE, why)
     if share < MEMORY_WARN:
         why = "the kernel may soon kill a process: find out which one uses more and more memory"
-        return Check("host.memory", reading, Verdict.WARN, why)
-    return Check("host.memory", reading, Verdict.OK)
+        return Check("host.memory", reading, HealthVerdict.WARN, why)
+    return Check("host.memory", reading, HealthVerdict.OK)
 
 
 def _oom(host: Host, before: Host) -> Check:
@@ -97,8 +97,8 @@ def _oom(host: Host, before: Host) -> Check:
     reading = f"{now} killed for memory"
     if then is not None and now > then:
         why = f"the kernel has killed {now - then} more: the job needs more memory than it is given"
-        return Check("host.oom", reading, Verdict.WARN, why)
-    return Check("host.oom", reading, Verdict.OK)
+        return Check("host.oom", reading, HealthVerdict.WARN, why)
+    return Check("host.oom", reading, HealthVerdict.OK)
 
 
 def _disk(disk: Disk) -> Check:
@@ -106,21 +106,23 @@ def _disk(disk: Disk) -> Check:
         reading = f"{disk.path}: {disk.error}"
         if disk.is_needed:
             why = "checkpoints cannot be written: make room, or use another --checkpoint-dir"
-            return Check("host.disk", reading, Verdict.EXCLUDE, why)
+            return Check("host.disk", reading, HealthVerdict.EXCLUDE, why)
         why = "checkpoints cannot be written any more: repair this before the job ends"
-        return Check("host.disk", reading, Verdict.WARN, why)
+        return Check("host.disk", reading, HealthVerdict.WARN, why)
     if disk.free_bytes is None:
         why = "the file system has not answered in time"
-        return Check("host.disk", disk.path, Verdict.WARN, why)
+        return Check("host.disk", disk.path, HealthVerdict.WARN, why)
     reading = f"{disk.path}: {_size(disk.free_bytes)} free"
     if disk.write_s is not None:
         reading += f", written in {disk.write_s * 1000:.0f} ms"
     if disk.free_bytes < DISK_WARN_BYTES:
         why = "the next checkpoints may not fit: remove old ones"
-        return Check("host.disk", reading, Verdict.WARN, why)
+        return Check("host.disk", reading, HealthVerdict.WARN, why)
     if disk.write_s is not None and disk.write_s > WRITE_WARN_S:
-        return Check("host.disk", reading, Verdict.WARN, "it is slow: checkpoints will be late")
-    return Check("host.disk", reading, Verdict.OK)
+        return Check(
+            "host.disk", reading, HealthVerdict.WARN, "it is slow: checkpoints will be late"
+        )
+    return Check("host.disk", reading, HealthVerdict.OK)
 
 
 def _shm(host: Host) -> Check:
@@ -131,12 +133,12 @@ def _shm(host: Host) -> Check:
     if free < SHM_WARN_BYTES:
         why = "data workers pass batches through /dev/shm, and die of a bus error if it is full: "
         why += "enlarge it (docker run --shm-size, or a memory volume)"
-        return Check("host.shm", reading, Verdict.WARN, why)
-    return Check("host.shm", reading, Verdict.OK)
+        return Check("host.shm", reading, HealthVerdict.WARN, why)
+    return Check("host.shm", reading, HealthVerdict.OK)
 
 
 def _unknown(name: str) -> Check:
-    return Check(name, "not known here", Verdict.UNKNOWN)
+    return Check(name, "not known here", HealthVerdict.UNKNOWN)
 
 
 def _size(num_bytes: int) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 
 NUM_FLAPS, FLAP_S = 3, 600.0
 """A link flaps if it has gone down this many times within this time."""
@@ -138,10 +138,10 @@ def judge(label: str, history: LinkHistory, now_s: float, patience_s: float) -> 
     why = "look at its cable and at the switch"
     if not history.is_up and down_s >= patience_s:
         reading = "down since the start" if down_s == inf else f"down for {down_s:.0f} s"
-        return Check(name, reading, Verdict.EXCLUDE, why)
+        return Check(name, reading, HealthVerdict.EXCLUDE, why)
     if sum(now_s - its < FLAP_S for its in history.falls_s) >= NUM_FLAPS:
         reading = f"down {NUM_FLAPS} times within {FLAP_S / 60:g} minutes"
-        return Check(name, reading, Verdict.EXCLUDE, why)
+        return Check(name, reading, HealthVerdict.EXCLUDE, why)
     if not history.is_up:
-        return Check(name, "down", Verdict.WARN, f"if it does not come back, {why}")
-    return Check(name, "up", Verdict.OK)
+        return Check(name, "down", HealthVerdict.WARN, f"if it does not come back, {why}")
+    return Check(name, "up", HealthVerdict.OK)

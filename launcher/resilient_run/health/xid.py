@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from resilient_run.health.checks import Verdict
+from resilient_run.health.checks import HealthVerdict
 
 
 class Xid(NamedTuple):
@@ -28,19 +28,19 @@ class Xid(NamedTuple):
     code: int
     meaning: str
     advice: str
-    verdict: Verdict
+    verdict: HealthVerdict
 
 
 def _retry(code: int, meaning: str) -> Xid:
-    return Xid(code, meaning, "retry", Verdict.WARN)
+    return Xid(code, meaning, "retry", HealthVerdict.WARN)
 
 
 def _reset(code: int, meaning: str) -> Xid:
-    return Xid(code, meaning, "reset", Verdict.EXCLUDE)
+    return Xid(code, meaning, "reset", HealthVerdict.EXCLUDE)
 
 
 def _exclude(code: int, meaning: str) -> Xid:
-    return Xid(code, meaning, "exclude", Verdict.EXCLUDE)
+    return Xid(code, meaning, "exclude", HealthVerdict.EXCLUDE)
 
 
 _TABLE = (

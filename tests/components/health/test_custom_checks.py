@@ -15,23 +15,23 @@ import pytest
 from resilient.errors import ConfigError
 from resilient_run.commands import tools as tools_command
 from resilient_run.health import custom_checks
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 from tests.support import commands
 from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
 import os, sys, time
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 
 def fit(): return None
 def yes(): return True
 def no(): return False
 def text(): return "the fan is loud"
-def one(): return Check("lab.fan", "900 rpm", Verdict.EXCLUDE, "too slow", 2)
+def one(): return Check("lab.fan", "900 rpm", HealthVerdict.EXCLUDE, "too slow", 2)
 def several():
     print("what it prints does not matter")
-    return [Check("lab.a", "1", Verdict.OK), Check("lab.b", 2, Verdict.EXCLUDE, "bad")]
+    return [Check("lab.a", "1", HealthVerdict.OK), Check("lab.b", 2, HealthVerdict.EXCLUDE, "bad")]
 def number(): return [1]
 def raises(): raise OSError("no such sensor")
 def exits(): os._exit(7)
@@ -55,24 +55,24 @@ def said(name: str) -> list[Check]:
 @pytest.mark.parametrize(
     ("name", "verdicts", "words"),
     [
-        ("fit", [Verdict.OK], ""),
-        ("yes", [Verdict.OK], ""),
-        ("no", [Verdict.EXCLUDE], "the check has returned False"),
-        ("text", [Verdict.WARN], "the fan is loud"),
-        ("one", [Verdict.EXCLUDE], "too slow"),
-        ("several", [Verdict.OK, Verdict.EXCLUDE], ""),
-        ("number", [Verdict.UNKNOWN], "TypeError"),
-        ("raises", [Verdict.UNKNOWN], "no such sensor"),
-        ("exits", [Verdict.UNKNOWN], "exit code 7"),
-        ("missing", [Verdict.UNKNOWN], "AttributeError"),
+        ("fit", [HealthVerdict.OK], ""),
+        ("yes", [HealthVerdict.OK], ""),
+        ("no", [HealthVerdict.EXCLUDE], "the check has returned False"),
+        ("text", [HealthVerdict.WARN], "the fan is loud"),
+        ("one", [HealthVerdict.EXCLUDE], "too slow"),
+        ("several", [HealthVerdict.OK, HealthVerdict.EXCLUDE], ""),
+        ("number", [HealthVerdict.UNKNOWN], "TypeError"),
+        ("raises", [HealthVerdict.UNKNOWN], "no such sensor"),
+        ("exits", [HealthVerdict.UNKNOWN], "exit code 7"),
+        ("missing", [HealthVerdict.UNKNOWN], "AttributeError"),
     ],
 )
-def test_functions(name: str, verdicts: list[Verdict], words: str) -> None:
+def test_functions(name: str, verdicts: list[HealthVerdict], words: str) -> None:
     checks = said(name)
     assert [check.verdict for check in checks] == verdicts, checks
     assert words in checks[0].reason, checks
     if name == "one":
-        assert checks == [Check("lab.fan", "900 rpm", Verdict.EXCLUDE, "too slow", 2)]
+        assert checks == [Check("lab.fan", "900 rpm", HealthVerdict.EXCLUDE, "too slow", 2)]
     if name == "yes":
         assert checks[0].name == "own.lab_checks:yes"
 
@@ -112,7 +112,7 @@ def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypat
     count_time_from(tmp_path / "child", monkeypatch)
     runs = [custom_checks.start(each, timeout_s=1.0) for each in (what, "lab_checks:hangs")]
     checks = wait_result(lambda: [check for run in runs for check in run.result()], timeout_s=10)
-    assert [check.verdict for check in checks] == [Verdict.UNKNOWN] * 2
+    assert [check.verdict for check in checks] == [HealthVerdict.UNKNOWN] * 2
     assert "has not answered in 1 s" in checks[0].reason
     wait_gone(tmp_path / "child")
 
@@ -132,7 +132,7 @@ def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
 def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
     what = script(tmp_path, "sleep 77 & echo $! > child; echo fine\n")
     (check,) = custom_checks.start(what).result()
-    assert (check.reading, check.verdict) == ("fine", Verdict.OK)
+    assert (check.reading, check.verdict) == ("fine", HealthVerdict.OK)
     wait_gone(tmp_path / "child")
 
 

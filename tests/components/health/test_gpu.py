@@ -13,7 +13,7 @@ import pytest
 
 from resilient_run.commands import tools
 from resilient_run.health import gpu
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.health.gpu import ProbeStatus
 from resilient_run.workers.diagnostics import process_state
 from tests.components.health.conftest import H100, PLAIN
@@ -23,7 +23,7 @@ from tests.support.waiting import ENDLESS_S, wait_at_most, wait_until
 
 
 def bad(checks: list[Check]) -> list[tuple[str, str, int | None]]:
-    return [(c.name, c.verdict.value, c.slot) for c in checks if c.verdict is not Verdict.OK]
+    return [(c.name, c.verdict.value, c.slot) for c in checks if c.verdict is not HealthVerdict.OK]
 
 
 def test_all_that_a_device_supports_is_read(nvml, gpus) -> None:
@@ -122,7 +122,7 @@ def test_a_driver_that_hangs_holds_up_nobody_and_may_come_back(nvml, gpus, monke
         readings = wait_result(gpus.read, timeout_s=10)  # its own timeout is endless
         assert readings.state is ProbeStatus.STUCK and "has not answered in" in readings.problem
     (check,) = gpus.checks()
-    assert (check.name, check.verdict) == ("gpu.answers", Verdict.EXCLUDE)
+    assert (check.name, check.verdict) == ("gpu.answers", HealthVerdict.EXCLUDE)
 
 
 def test_a_machine_that_is_too_busy_to_ask_is_not_taken_for_a_driver_that_hangs(nvml, gpus) -> None:
@@ -133,7 +133,7 @@ def test_a_machine_that_is_too_busy_to_ask_is_not_taken_for_a_driver_that_hangs(
     gpus._lines = queue.SimpleQueue()
     assert gpus.read(timeout_s=0.3).state is ProbeStatus.LATE
     (check,) = gpus.checks(timeout_s=0.3)
-    assert (check.name, check.verdict) == ("gpu.answers", Verdict.UNKNOWN)
+    assert (check.name, check.verdict) == ("gpu.answers", HealthVerdict.UNKNOWN)
 
 
 def wait_asked(gpus) -> None:
@@ -152,7 +152,7 @@ def test_a_driver_that_sets_up_its_devices_does_not_hang(nvml, gpus, monkeypatch
     nvml(H100, sets_up=True)
     wait_asked(gpus)
     (check,) = gpus.checks(timeout_s=0.5)
-    assert (check.name, check.verdict) == ("gpu.answers", Verdict.UNKNOWN)
+    assert (check.name, check.verdict) == ("gpu.answers", HealthVerdict.UNKNOWN)
     monkeypatch.setattr(gpu, "HANG_S", ENDLESS_S)
     nvml(H100)
     assert gpus.read().state is ProbeStatus.READ
@@ -168,7 +168,7 @@ def test_a_driver_that_refuses(nvml, gpus) -> None:
     gpus.read()
     nvml(broken=True)
     (check,) = gpus.checks()
-    assert check.verdict is Verdict.EXCLUDE and "Unknown Error" in check.reading
+    assert check.verdict is HealthVerdict.EXCLUDE and "Unknown Error" in check.reading
     nvml(H100)
     assert bad(gpus.checks()) == []
 
@@ -200,7 +200,7 @@ def test_no_driver_is_no_fault(nvml, gpus, capsys) -> None:
     nvml(refuses=["NVML Shared Library Not Found", 12])
     gpus.read()
     (check,) = gpus.checks()
-    assert (check.name, check.verdict) == ("gpu.driver", Verdict.UNKNOWN)
+    assert (check.name, check.verdict) == ("gpu.driver", HealthVerdict.UNKNOWN)
     assert "NVML Shared Library Not Found" in check.reading
     assert tools.main(["doctor"]) == 0
     assert "no GPU checks" in capsys.readouterr().out
@@ -245,7 +245,7 @@ def test_a_driver_that_cannot_be_used_is_not_none(
     assert gpus.read().state is state
     (check,) = gpus.checks()
     assert error[0] in check.reading
-    assert (check.verdict is Verdict.EXCLUDE) is (state is ProbeStatus.STUCK)
+    assert (check.verdict is HealthVerdict.EXCLUDE) is (state is ProbeStatus.STUCK)
 
 
 def test_whose_memory_it_is_cannot_be_told_in_a_container(nvml, gpus, monkeypatch) -> None:

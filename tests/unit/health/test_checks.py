@@ -9,7 +9,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from resilient_run.health.checks import Check, Standing, Verdict, is_fit, standings, unread, worst
+from resilient_run.health.checks import (
+    Check,
+    HealthVerdict,
+    Standing,
+    is_fit,
+    standings,
+    unread,
+    worst,
+)
 from resilient_run.health.host_verdicts import Host, judge
 
 READINGS = json.loads(
@@ -31,27 +39,29 @@ def test_recorded_readings_of_hosts(case: dict) -> None:
             assert verdict in quiet, name
     assert case["expect"].keys() <= found.keys()
     for check in checks:
-        assert bool(check.reason) is (check.verdict not in (Verdict.OK, Verdict.UNKNOWN)), check
+        assert bool(check.reason) is (
+            check.verdict not in (HealthVerdict.OK, HealthVerdict.UNKNOWN)
+        ), check
 
 
-def check(verdict: Verdict) -> Check:
+def check(verdict: HealthVerdict) -> Check:
     return Check("own.x", "reading", verdict, "because")
 
 
 def test_the_worst_counts() -> None:
-    for first, second in itertools.combinations(Verdict, 2):
+    for first, second in itertools.combinations(HealthVerdict, 2):
         assert worst([check(second), check(first)]) is second
-    assert worst([]) is Verdict.OK
-    assert is_fit([check(Verdict.WARN)]) and not is_fit([check(Verdict.EXCLUDE)])
+    assert worst([]) is HealthVerdict.OK
+    assert is_fit([check(HealthVerdict.WARN)]) and not is_fit([check(HealthVerdict.EXCLUDE)])
 
 
-def after(standing: Standing, *verdicts: Verdict) -> Standing:
+def after(standing: Standing, *verdicts: HealthVerdict) -> Standing:
     for verdict in verdicts:
         standing = standing.after([check(verdict)])
     return standing
 
 
-OK, BAD, UNKNOWN = Verdict.OK, Verdict.EXCLUDE, Verdict.UNKNOWN
+OK, BAD, UNKNOWN = HealthVerdict.OK, HealthVerdict.EXCLUDE, HealthVerdict.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -63,15 +73,15 @@ OK, BAD, UNKNOWN = Verdict.OK, Verdict.EXCLUDE, Verdict.UNKNOWN
         ((BAD, UNKNOWN, BAD), True),
         ((BAD, BAD, OK, OK), True),
         ((BAD, BAD, OK, OK, BAD, OK, OK), True),
-        ((BAD, BAD, OK, Verdict.WARN, OK), False),
+        ((BAD, BAD, OK, HealthVerdict.WARN, OK), False),
         ((BAD, BAD, *(UNKNOWN,) * 9), True),  # nobody has seen that it is clean
         ((BAD, BAD, OK, UNKNOWN, OK), True),
         ((BAD, BAD, OK, UNKNOWN, OK, OK), False),
         ((UNKNOWN,) * 9, False),
-        ((Verdict.WARN,) * 9, False),
+        ((HealthVerdict.WARN,) * 9, False),
     ],
 )
-def test_how_many_readings_it_takes(verdicts: tuple[Verdict, ...], expected: bool) -> None:
+def test_how_many_readings_it_takes(verdicts: tuple[HealthVerdict, ...], expected: bool) -> None:
     standing = after(Standing(), *verdicts)
     assert standing.is_out is expected
     assert bool(standing.reason) is expected

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient_run.health.checks import Verdict, is_fit
+from resilient_run.health.checks import HealthVerdict, is_fit
 from resilient_run.health.gpu_verdicts import (
     Device,
     complete,
@@ -36,17 +36,17 @@ def test_recorded_readings_of_gpus(case: dict) -> None:
     assert case["expect"].items() <= found.items(), found
     assert {verdict for name, verdict in found.items() if name not in case["expect"]} <= {"ok"}
     for check in checks:
-        assert bool(check.reason) is (check.verdict is not Verdict.OK), check
+        assert bool(check.reason) is (check.verdict is not HealthVerdict.OK), check
 
 
 def test_codes_say_what_they_lead_to() -> None:
     advices = {one.advice for one in XIDS.values()}
     assert advices == {"retry", "reset", "exclude"}
     for one in XIDS.values():
-        assert (one.advice == "retry") is (one.verdict is Verdict.WARN), one
+        assert (one.advice == "retry") is (one.verdict is HealthVerdict.WARN), one
     assert xid(79).advice == "exclude" and xid(31).advice == "retry" and xid(48).advice == "reset"
     assert xid(109).advice == "reset"
-    assert xid(123456).verdict is Verdict.WARN
+    assert xid(123456).verdict is HealthVerdict.WARN
 
 
 def excluded(readings: list[Device]) -> list[bool]:

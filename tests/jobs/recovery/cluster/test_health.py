@@ -20,13 +20,13 @@ from tests.support.waiting import WAIT_S, wait_until
 
 CHECK = """
 import json, pathlib
-from resilient_run.health.checks import Check, Verdict
+from resilient_run.health.checks import Check, HealthVerdict
 
 def look():
     told = json.loads(pathlib.Path({path!r}).read_text())
     with open({path!r} + ".looks", "a") as looks:
         looks.write(".")
-    return [Check("lab.probe", "told", Verdict(verdict), "says the test", slot)
+    return [Check("lab.probe", "told", HealthVerdict(verdict), "says the test", slot)
             for verdict, slot in told]
 """
 
