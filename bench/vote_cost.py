@@ -1,6 +1,6 @@
-"""Measures the cost of the two votes that each step on GPUs has.
+"""Measures the cost of the two votes that each step has, on GPUs if there are any, or else on CPUs.
 
-The votes run over gloo on the CPU, so they need no GPU. The ranks only sleep between them.
+The ranks only sleep between the votes. On GPUs, the host goes on as with a fused optimizer.
 
 Run: python bench/vote_cost.py [--ranks 2 4] [--steps 200]
 """
@@ -8,13 +8,17 @@ Run: python bench/vote_cost.py [--ranks 2 4] [--steps 200]
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
 import tempfile
 import time
+from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
 
+from resilient.devices import groups
+from resilient.loop.context import NoAgent
 from resilient.loop.votes import Votes
 
 WARMUP_STEPS = 10
@@ -22,18 +26,23 @@ WARMUP_STEPS = 10
 
 def measure(rank: int, num_ranks: int, num_steps: int, directory: str) -> None:
     """Print how long the votes of a step hold up the training thread."""
-    dist.init_process_group("gloo", f"file://{directory}/store", rank=rank, world_size=num_ranks)
-    torch.accelerator.synchronize = lambda device: None
-    voter, times_s = Votes(torch.device("cuda"), num_ranks, lambda: None, lambda: None), []
+    os.environ.update(LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(num_ranks))
+    device = groups.pick_device(rank)
+    groups.join(dist.FileStore(f"{directory}/store"), rank, num_ranks, device)
+    protected = SimpleNamespace(context=SimpleNamespace())
+    process = SimpleNamespace(client=NoAgent(), protected=protected, check=lambda _: None)
+    place = SimpleNamespace(generation=0, rank=rank, world_size=num_ranks)
+    voter, times_s = Votes(process, place, device, lambda: None), []
     for _ in range(num_steps):
         time.sleep(0.002)
         dist.barrier()  # as the exchange of the gradients, which ends on all ranks together
         start_s = time.perf_counter()
-        voter.before_optimizer()
+        voter.before_optimizer(is_gated=True)
         with voter.committing():
             pass
         times_s.append(time.perf_counter() - start_s)
-    dist.barrier()
+    voter.wait_for_all()
+    voter.close()
     if rank == 0:
         median_s = statistics.median(times_s[WARMUP_STEPS:])
         print(f"{num_ranks} ranks: {1e3 * median_s:.2f} ms in each step", flush=True)

@@ -34,7 +34,7 @@ from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.devices import libnccl
 from resilient.errors import ConfigError, Interrupted
-from resilient.patches import around, patch
+from resilient.patches import patch
 from resilient.private_names import require
 from resilient.state.threads import start_thread
 from resilient.torch_private import waits
@@ -184,15 +184,19 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
     around_each_new_group(functools.partial(set_up, _FORCED), functools.partial(_connect, device))
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
-    patch(dist.ProcessGroup, "abort", around(_abort_for_script))
+    patch(dist.ProcessGroup, "abort", _spoiling_votes)
     _watch_captures()
 
 
-def _abort_for_script(abort: Callable[[Any], None], group: Any) -> None:
+def _spoiling_votes(abort: Callable[[Any], None]) -> Callable[[Any], None]:
     """Let the votes know of an abort by the script, unless the group is no part of the job."""
-    if backend_of(group, "cuda") in communicators():
-        aborts.spoil_votes()
-    abort(group)
+
+    def spoil_and_abort(group: Any) -> None:
+        if backend_of(group, "cuda") in communicators():
+            aborts.spoil_votes()
+        abort(group)
+
+    return spoil_and_abort
 
 
 def _watch_captures() -> None:

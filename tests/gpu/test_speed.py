@@ -206,7 +206,7 @@ def check_variant(name: str, first: StepStart, last: StepStart, facts: dict[str,
     num_steps = last.step - first.step
     assert num_steps >= NUM_STEPS
     assert last.num_votes - first.num_votes == 2 * num_steps * has_votes
-    assert last.num_gpu_waits - first.num_gpu_waits == num_steps * has_votes
+    assert last.num_gpu_waits == first.num_gpu_waits
     assert (last.num_checkpoints > first.num_checkpoints) == (name == DEFAULTS)
     for variable, ours in OUR_SETTINGS.items():
         assert facts.get(variable) == (None if name == PLAIN else env.get(variable, ours))

@@ -24,6 +24,7 @@ import resilient
 from bench.transformer_model import Transformer
 from resilient.loop.votes import Votes
 from resilient.state.fingerprint import checksum
+from resilient.state.keeping.live import FIRST_STEPS, LiveState
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.torch_private.process_groups import backend_of
 
@@ -67,14 +68,14 @@ def train(model, optimizer, batches: Iterable, device: torch.device, generation:
     is_rank_0 = dist.get_rank() == 0
     for step, _ in batches:
         is_last = (ARGS.out / f"last-{step}").exists()
-        if is_last or step == ARGS.warm_steps:  # without votes, the host is ahead of the GPU
+        if is_last or step == ARGS.warm_steps:  # the host is ahead of the GPU
             torch.cuda.synchronize()
         if is_rank_0:
             line = {"step": step, "generation": generation, "time_s": time.monotonic(), **counts}
             with open(ARGS.out / "steps.jsonl", "a") as file:
                 file.write(json.dumps(line) + "\n")
             if (ARGS.out / "enough").exists():  # the votes keep each rank from being that far
-                (ARGS.out / f"last-{step + 2}").touch()
+                (ARGS.out / f"last-{step + 3}").touch()
         if is_last:
             break
         with torch.autocast("cuda", torch.bfloat16):
@@ -106,11 +107,12 @@ def run_plain() -> None:
     dist.destroy_process_group()
 
 
-count_calls("num_votes", Votes, "_enter")
+count_calls("num_votes", Votes, "_next_word")
 count_calls("num_gpu_waits", torch.accelerator, "synchronize")
 count_calls("num_checkpoints", MemoryCheckpoints, "begin")
 if ARGS.without_votes:
-    Votes.wait_for_all = Votes._cast = lambda *_, **__: True
+    Votes._has_voters = lambda _: False
 if ARGS.without_checkpoints:  # with --memory-checkpoint-every=0, FSDP2 would still copy its shards
     MemoryCheckpoints.is_due = lambda *_: False
+    LiveState.may_gate = property(lambda live: live.num_commits >= FIRST_STEPS)  # as with them
 (run_plain if ARGS.plain else resilient.train(run_managed))()

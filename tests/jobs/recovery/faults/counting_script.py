@@ -43,7 +43,7 @@ ARGS = parser.parse_args()
 def on_abort_late(client: AgentClient, generation: int, on_abort=AgentClient.abort) -> None:
     if os.environ.get("RANK") == "0":
         if ARGS.late_after_garbage:
-            wait_at_gate((ARGS.out / "garbage-0").exists)
+            wait_at_gate((ARGS.out / ("gated-0" if ARGS.fused else "garbage-0")).exists)
         time.sleep(ARGS.late_s)
     on_abort(client, generation)
 
@@ -86,7 +86,7 @@ def main(job: resilient.Job) -> None:
     model, total = DDP(net), Sum()
     optimizer = torch.optim.SGD(net.parameters(), lr=1.0, fused=ARGS.fused)
     late = torch.nn.ParameterList([torch.zeros(1, device=job.device)])
-    second = torch.optim.SGD(late.parameters(), 1.0, momentum=0.5, dampening=0.5, fused=ARGS.fused)
+    optimizer.add_param_group({"params": [*late], "momentum": 0.5, "dampening": 0.5})
     inputs = torch.full((1, 8), GRADIENT, device=job.device)
     first_three = dist.new_group([0, 1, 2]) if "subgroup" in ARGS.collectives else None
 
@@ -134,7 +134,7 @@ def main(job: resilient.Job) -> None:
     optimizer.register_step_post_hook(lambda *_: add_one("optimizer"))
     if "task" in ARGS.collectives:
         job.every(2, lambda: add_one("task"), name="task")
-    job.protect(model=model, optimizer=optimizer, total=total, late=late, second=second)
+    job.protect(model=model, optimizer=optimizer, total=total, late=late)
     check()
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step
@@ -142,19 +142,20 @@ def main(job: resilient.Job) -> None:
             before("in-place")
             dist.all_reduce(net.weight.data, dist.ReduceOp.AVG)
             read("in-place", net.weight, -GRADIENT * step)
+        if ARGS.fused and is_struck("gradients"):  # the first checkpoint may be late
+            wait_at_gate(lambda: job._call.context.protected.live.may_gate)
         before("gradients")
         model(inputs).sum().backward()
         if is_struck("gradients"):
             read("gradients", net.weight.grad, GRADIENT)
         if is_struck("order") and job.rank != 1:  # this meets the word of rank 1
             dist.all_reduce(torch.ones((), dtype=torch.int64, device=job.device))
+        if ARGS.fused and step >= STRUCK_STEP:  # its momentum begins in the step of the fault
+            late[0].grad = torch.ones_like(late[0])
         optimizer.step()
         optimizer.zero_grad()
-        if ARGS.fused and step >= STRUCK_STEP:  # its state begins in the step of the fault
-            late[0].grad = torch.ones_like(late[0])
-            second.step()
-            if net.weight[0, 0] == -GRADIENT * step:
-                note(f"withheld-{job.rank}", "")
+        if is_struck("gradients"):
+            note(f"gated-{job.rank}", "")
         if is_struck("slow-commit"):
             if job.rank == 1:
                 wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
