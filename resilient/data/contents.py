@@ -99,7 +99,7 @@ class BatchChecksum:
     def value(self) -> int:
         """Return 32 bits, or 0 if the batch shows nothing. This waits only for the work that a GPU
         had got before the batch."""
-        for event in self._events:
+        for event in () if self.is_ready else self._events:
             event.synchronize()
         return self._of_others ^ checksum_of(tuple(self._copies))
 

@@ -129,19 +129,19 @@ class _SumsOfRank(Fields):
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer = trainer
-        self._values = {"loss": 0.0, "operations": 0.0}
+        self._values: dict[str, Any] = {"loss": 0.0, "operations": 0.0}
         # The next log gathers this number as a tensor, which must have the same type on all ranks.
         # A restore writes it only to some of them.
         self._trainer.current_flos = float(trainer.current_flos)
 
     def update(self, new_loss: torch.Tensor | float = 0.0) -> None:
-        """Take the sums from the trainer. On a GPU, this waits for the device.
+        """Take the sums from the trainer. The loss stays on its device.
 
         Args:
             new_loss: the trainer will add this loss after the backward.
         """
         trainer = self._trainer
-        loss = (trainer._tr_loss + new_loss).item()
+        loss = trainer._tr_loss + new_loss
         self._values = {"loss": loss, "operations": float(trainer.current_flos)}
 
     def read(self) -> dict[str, Any]:
@@ -149,7 +149,7 @@ class _SumsOfRank(Fields):
 
     def write(self, values: dict[str, Any]) -> None:
         self._values = {name: values[name] for name in self._values}
-        self._trainer._tr_loss.fill_(values["loss"])
+        self._trainer._tr_loss.fill_(float(values["loss"]))
         self._trainer.current_flos = values["operations"]
 
 
@@ -405,13 +405,13 @@ class HuggingFaceAdapter(TrainerCallback):
         return self._training_step(model, inputs, num_items_in_batch)
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
-        """Replaces `Accelerator.backward`. Other ranks may commit the step before it returns."""
-        if loss.device.type == "cpu":
+        """Replaces `Accelerator.backward`, in which DeepSpeed also makes the optimizer step."""
+        if self._trainer.is_deepspeed_enabled:
             self._sums.update(loss.detach())
         self._backward(loss, **kwargs)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
-        """Read the complete sums. On a GPU, the job waits for the gradients here anyway."""
+        """Read the complete sums, because other ranks may commit the step after the vote."""
         self._sums.update()
 
     def log_save_evaluate(

@@ -113,12 +113,12 @@ class _RunningMeans(Fields):
         self._restored: dict[str, Any] = {}  # until the trainer has logged the value again
 
     def _sums(self) -> dict[str, Any]:
-        """Return the sum, the number of samples and the options of each value."""
+        """Return the sum, the number of samples and the options of each value, by reference."""
         found = dict(self._restored)
         for key, metric in self._results.items():
             if not metric.has_reset:
-                total = _plain(metric.value) if metric.is_tensor else 0.0
-                size = _plain(getattr(metric, "cumulated_batch_size", None))
+                total = metric.value if metric.is_tensor else 0.0
+                size = getattr(metric, "cumulated_batch_size", None)
                 found[key] = [total, size, _options_of(metric.meta)]
         return found
 
@@ -131,7 +131,7 @@ class _RunningMeans(Fields):
 
     def write(self, values: dict[str, Any]) -> None:
         sums, options = values["sums"], values["options"]
-        self._restored = {key: [*sums.get(key, (0.0, 0)), its] for key, its in options.items()}
+        self._restored = {k: [*map(_plain, sums.get(k, (0.0, 0))), v] for k, v in options.items()}
 
     def restore(self) -> None:
         """Give the trainer the values, which it expects to find at the end of the epoch."""
@@ -154,7 +154,7 @@ class _RunningMeans(Fields):
 
     def keep(self) -> None:
         """Keep the sums for a later start, although the trainer resets them."""
-        self._restored = self._sums()
+        self.write(self.read())
 
     def end_epoch(self) -> None:
         """Forget what the script has not logged again."""
@@ -185,7 +185,7 @@ def _options_of(meta: Any) -> dict[str, Any]:
 
 def _plain(value: Any) -> Any:
     """Return the number in a tensor. On a GPU, this waits for the device."""
-    return None if value is None else value.item()
+    return value.item() if isinstance(value, torch.Tensor) else value
 
 
 class LightningAdapter:

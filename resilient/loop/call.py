@@ -108,7 +108,8 @@ class TrainCall:
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
         self._has_requested_batch = self._needs_first_weights = False
-        self._has_asked_for_stop = self._must_stop = False
+        self._must_stop = False
+        self._stop_poll: _StopPoll | None = None
         self._began_s = time.monotonic()
         context.builds.begin_generation(
             (generation_context.rank, generation_context.world_size, generation_context.mesh)
@@ -684,15 +685,11 @@ class TrainCall:
     # ------------------------------------------------------------ the end
 
     def stop_requested(self) -> bool:
-        client = self.context.client
         self.steps.check()
-        if not self._has_asked_for_stop:
-            self._has_asked_for_stop = True
-            client.ask_for_stop_notice(always=True)
-        has_notice = torch.tensor(int(client.has_stop_notice), device="cpu")
+        self._stop_poll = self._stop_poll or _StopPoll(self.context, self.steps)
         if self.generation_context.world_size > 1 and dist.is_initialized():
-            gloo.wait(dist.all_reduce(has_notice, group=group_of(None), async_op=True))
-        return bool(has_notice)
+            return self._stop_poll.ask_all()
+        return self.context.client.has_stop_notice
 
     def stop(self) -> None:
         self._must_stop = True
@@ -774,6 +771,38 @@ class TrainCall:
         self._mesh = self._data_mesh = self._checks = self._other_reads = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)
+
+
+class _StopPoll:
+    """Gives all ranks the same answer to `job.stop_requested`.
+
+    If the script asks once in each step, the ranks send a message only after one of them has raised
+    the flag of its vote. All ranks know this two steps later. A stop has no time for two slow
+    steps, so such a step raises the flag, too.
+    """
+
+    SLOW_STEP_S = 1.0
+
+    def __init__(self, context: ProcessContext, steps: Steps) -> None:
+        self._client, self._steps = context.client, steps
+        self._step, self._asked_s, self._is_slow = steps.step, time.monotonic(), True
+        self._num_usual = 0  # questions in a row that came one step after a no
+        self._client.ask_for_stop_notice(always=True)
+        steps.votes.flag = lambda: self._is_slow or self._client.has_stop_notice
+
+    def ask_all(self) -> bool:
+        """Return whether any rank has a notice. Collective."""
+        step, now_s = self._steps.step, time.monotonic()
+        self._num_usual = self._num_usual + 1 if step == self._step + 1 else 0
+        self._is_slow = now_s - self._asked_s > self.SLOW_STEP_S
+        self._step, self._asked_s = step, now_s
+        if self._num_usual > 2 and not self._steps.votes.was_flagged:
+            return False
+        has_notice = torch.tensor(int(self._client.has_stop_notice), device="cpu")
+        gloo.wait(dist.all_reduce(has_notice, group=group_of(None), async_op=True))
+        if has_notice:
+            self._num_usual = 0
+        return bool(has_notice)
 
 
 def _generators_of_loaders(objects: dict[str, Any]) -> dict[str, torch.Generator]:

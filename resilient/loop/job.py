@@ -462,10 +462,11 @@ class Job:
     def stop_requested(self) -> bool:
         """Return whether the job was asked to stop, by SIGTERM or SIGINT on any node.
 
-        This is a small collective on the CPU, so all ranks get the same answer. Call it on all
-        ranks, at the beginning of a step. After the first call, a signal no longer interrupts the
-        ranks at once. They have half of `--shutdown-timeout` to save their files and to return.
-        The job then ends with exit code 75.
+        Call it on all ranks, at the beginning of a step. All of them get the same answer. If steps
+        take less than a second, the call sends no message, and may answer two steps late.
+
+        After the first call, a signal no longer interrupts the ranks at once. They have half of
+        `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.
         """
         return self._call.stop_requested()
 

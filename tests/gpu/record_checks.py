@@ -42,6 +42,7 @@ class Rank:
         self.device, self.page, self.notes = device, Page.create(), []
         self.model = nn.BatchNorm1d(3, device=device)
         self.model.register_buffer("mask", torch.ones(3, 3, dtype=torch.bool, device=device))
+        self.model.tables = [torch.zeros(3, device=device), torch.rand(1, device=device).half()]
         self.stats = resilient.State(count=0, total=torch.zeros((), device=device))
         self.rate = torch.ones((), device=device)
         optimizer = torch.optim.SGD(self.model.parameters(), lr=self.rate)
@@ -86,6 +87,32 @@ def a_step_does_not_wait_and_its_page_restores_a_new_process() -> None:
         hyperparameters_in(rank.state.live.snapshot(6).metadata)["sgd.param_groups.0.lr"] == 2**-6
     )
     assert not new.notes
+
+
+def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
+    rank, new, third = Rank(), Rank(num_steps=0), Rank(num_steps=0)
+    table, constant = new.model.tables
+    first = constant.item()
+    with stopped_gpu():
+        rank.model.tables[0].data[1].add_(7)
+        rank.step(6)
+        rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
+    new.restore(rank, 6, rank.page.kept(6))
+    assert (table.tolist(), constant.item()) == ([0, 7, 0], first) and not new.notes
+    rank.restore(rank, 6, rank.page.kept(6))
+    new.step(7)
+    third.restore(new, 7, new.state.rank_state.by_step[7])
+    assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
+
+
+def the_device_finds_out_whether_a_gradient_is_carried() -> None:
+    rank = Rank()
+    gradient = rank.model.weight.grad = torch.zeros(3, device="cuda")
+    for step, paths in (6, ()), (7, ("model.weight.grad",)):
+        with stopped_gpu():
+            rank.step(step)
+            gradient += 1
+        assert rank.state.settle() and record_of(rank.page.kept(step)).unsaved.gradients == paths
 
 
 def the_records_are_those_of_a_cpu() -> None:

@@ -37,7 +37,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.errors import ConfigError
 from resilient.state.encoding import pack
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
-from resilient.state.objects.marks import GLANCE_COST, Mark, glance_at, is_same
+from resilient.state.objects.marks import GLANCE_COST, Mark, UnseenWrites, glance_at, is_same
 from resilient.state.objects.plain import (
     MAX_SMALL_BYTES,
     Declared,
@@ -232,8 +232,16 @@ class AttributeWatch:
         self._names = [name for _, name in self._keys]
         self._first_values = [self._first[key] for key in self._keys]
 
-    def _find_changes(self) -> None:
-        """Add to `_changed`. Unless something has changed, Python loops only over the arrays."""
+    def _must_wait(self) -> bool:
+        """Return whether only a wait for the device keeps a change of a tensor from being lost."""
+        return True
+
+    def _find_changes(self, *, waits: bool = False) -> None:
+        """Add to `_changed`. Unless something has changed, Python loops only over the arrays.
+
+        Args:
+            waits: compare the tensors on a device in any case.
+        """
         if self._read is not vars or sum(map(len, self._dicts.values())) != self._num_attributes:
             self._list_attributes()
         keys = self._keys
@@ -245,10 +253,9 @@ class AttributeWatch:
                 self._changed.add(key)
                 if value is _DELETED:  # a new attribute may have kept their number the same
                     self._list_attributes()
-        suspects = self._watched if self._joint.has_changed() else self._apart
-        found = [watched for watched in suspects if self._has_changed(watched)]
-        if found or suspects is self._watched:
-            self._take_mutated(found)
+        waits = waits or self._must_wait()
+        if self._joint.has_changed(waits=waits) or any(map(self._has_changed, self._apart)):
+            self._take_mutated(list(filter(self._has_changed, self._watched)))
         for watched in self._mutated:
             self._changed.update(self._holders_of(watched)[:1])
 
@@ -275,7 +282,7 @@ class AttributeWatch:
     def look(self) -> list[str]:
         """Compare exactly what the steps only glance at. Return the paths that only this finds."""
         self._list_attributes()
-        self._find_changes()
+        self._find_changes(waits=True)
         found = [watched for watched in self._glanced_at() if watched.mark.has_changed()]
         keys = {self._holders_of(watched)[0] for watched in found} - self._changed
         self._take_mutated(found)
@@ -326,6 +333,7 @@ class Attributes(AttributeWatch, Fields):
         self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
         self._has_committed = False
         self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
+        self._tensors: dict[str, Tensor] = {}  # all that a step has compared, by path
 
     # ------------------------------------------------------------ at `job.protect`
 
@@ -388,6 +396,30 @@ class Attributes(AttributeWatch, Fields):
     def _mutable(self) -> Iterator[tuple[_Key, Any]]:
         """Yield the first values that are not flat."""
         return (item for item in self._first.items() if not _is_flat(item[1]))
+
+    # ------------------------------------------------------------ see `UnseenWrites`
+
+    def _join_marks(self) -> None:
+        super()._join_marks()
+        self.unseen = UnseenWrites(self._joint)
+        self._tensors.update(self._joint.tensors)
+
+    def _must_wait(self) -> bool:
+        return not self.unseen.suffices()
+
+    @property
+    def unseen_key(self) -> str:
+        """The key under which a record has the unseen writes."""
+        return f"{self._name}.(tensors on the device)"
+
+    def see_writes(self) -> None:
+        """Wait for the device, so that each written tensor belongs to a changed attribute."""
+        self._find_changes(waits=True)
+
+    def repeat_writes(self, saved: Mapping[str, bytes]) -> None:
+        """Repeat the unseen writes of a record, after `write` has got its other fields."""
+        marked = dict(item for watched in self._watched for item in watched.mark.tensors)
+        UnseenWrites.repeat(saved, self._tensors | marked)
 
     # ------------------------------------------------------------ the fate of a changed attribute
 
@@ -585,7 +617,7 @@ class Attributes(AttributeWatch, Fields):
         Args:
             has_looked: `look` has run after this step, in the process that has made it.
         """
-        self._find_changes()
+        self.see_writes()
         unseen = [] if has_looked else self._glanced_at()
         found = [(w, {self.path_of(w.holders[0]): _UNSEEN}) for w in unseen]
         return {
@@ -730,7 +762,7 @@ class ModuleAttributes(Attributes):
 
     def follow_module(self) -> None:
         """Watch the submodules and the parameters that the module has now."""
-        self._find_changes()
+        self.see_writes()
         before = self.owners
         self._find_parts()
         self._follow_owners()

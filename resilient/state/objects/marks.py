@@ -12,9 +12,9 @@ from __future__ import annotations
 import math
 import random
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, compress
-from operator import is_not
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain, compress, repeat
+from operator import attrgetter, is_not, methodcaller
 from types import MethodType
 from typing import Any
 
@@ -23,6 +23,7 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor, nn
 
+from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, hash_of
 from resilient.state.objects.walk import (
     ATOMS,
@@ -61,6 +62,8 @@ GLANCE_COST = _ARRAY_COST
 
 TOO_LARGE = "it is too large to be compared"
 
+_form_of = attrgetter("dtype", "shape")
+
 
 class Mark:
     """The content of an object at one time.
@@ -70,6 +73,7 @@ class Mark:
         num_bytes: the part of the cost that is the content of arrays and tensors.
         blind_spots: the reason for each path whose changes this mark cannot show.
         code: the functions and the classes at which the walk has ended, each after a path, by id.
+        tensors: each tensor after its path.
 
     Args:
         max_walk: a lower limit for the cost without `num_bytes`, because the walk is slow.
@@ -81,6 +85,7 @@ class Mark:
         self.cost = self.num_bytes = 0
         self.blind_spots: dict[str, str] = {}
         self.code: dict[int, tuple[str, Any]] = {}
+        self.tensors: list[tuple[str, Tensor]] = []
         self._views: list[Any] = []  # each shows the current elements of a container
         self._others: list[Any] = []  # objects that have no such view
         self._on_host: list[Any] = []  # arrays, tensors and generators
@@ -89,12 +94,12 @@ class Mark:
             if ruling == UNREADABLE:
                 self.blind_spots[place] = ruling.reason
             elif ruling.is_entered and not is_constant(part):
-                self._add(part)
+                self._add(place, part)
                 self.code[id(type(part))] = place, type(part)
             elif ruling == IS_CODE:
                 self.code[id(part)] = place, part
             if self.cost > MAX_COST or self.cost - self.num_bytes > max_walk:
-                self.blind_spots = {path: TOO_LARGE}
+                self.blind_spots, self.tensors = {path: TOO_LARGE}, []
                 self._views, self._others, self._on_host, self._on_device = [], [], [], []
                 break
         self._elements, self._contents = self._read_elements(), self._read_contents()
@@ -105,6 +110,7 @@ class Mark:
         """Return one mark for the current content of several objects, without another walk."""
         joint = cls(None, Classifier())
         for mark in marks:
+            joint.tensors += mark.tensors
             joint._views += mark._views
             joint._others += mark._others
             joint._on_device += mark._on_device  # they share one wait
@@ -112,9 +118,10 @@ class Mark:
         joint._contents = joint._read_contents()
         return joint
 
-    def _add(self, part: Any) -> None:
+    def _add(self, path: str, part: Any) -> None:
         kind = type(part)
         if issubclass(kind, Tensor):
+            self.tensors.append((path, part))
             local = local_tensor(part)
             (self._on_host if local.is_cpu else self._on_device).append(part)
             self._charge_array(without_repeats(local).nbytes)
@@ -165,15 +172,77 @@ class Mark:
         return [*map(len, views), *chain.from_iterable(views)]
 
     def _read_contents(self) -> list[Any]:
-        return [*map(_content_of, self._on_host), *((t.dtype, t.shape) for t in self._on_device)]
+        return [*map(_content_of, self._on_host), *map(_form_of, self._on_device)]
 
-    def has_changed(self) -> bool:
-        """Return whether the object has changed since then. This waits for its devices."""
+    def has_changed(self, *, waits: bool = True) -> bool:
+        """Return whether the object has changed since then.
+
+        Args:
+            waits: also compare the elements of the tensors on a device.
+        """
         if not _are_same(self._elements, self._read_elements()):
             return True
         if self._contents != self._read_contents():
             return True
-        return self._device_sums != _checksums(self._on_device)
+        return bool(waits and self._on_device) and self._device_sums != _checksums(self._on_device)
+
+
+class UnseenWrites:
+    """Lets a record show the writes to the tensors of a mark, so that no step waits for the device.
+
+    The version of a tensor shows most writes to the host, which then compares the mark. A write
+    through `.data` or by a custom kernel is *unseen*. For its sake, each record gets the bytes of
+    all these tensors, which count only if the device has found a change. So the version chooses a
+    cost, and never what is restored.
+    """
+
+    def __init__(self, mark: Mark) -> None:
+        found = [(path, tensor) for path, tensor in mark.tensors if not tensor.is_cpu]
+        is_usual = len(dict(found)) == len(found) and len({t.device for _, t in found}) == 1
+        is_usual = is_usual and all(_is_plain(tensor) for _, tensor in found)
+        self._tensors = [tensor for _, tensor in found if is_usual]
+        self._versions = self._read_versions()
+        if self._tensors:
+            self._first = self._read_bytes()
+            pieces = self._first.cpu().split([tensor.nbytes for tensor in self._tensors])
+            parts = zip(dict(found), map(len, pieces), map(hash_of, pieces), strict=True)
+            self._parts = encode(list(parts))
+
+    def _read_versions(self) -> list[Any]:
+        signs = version_of, _form_of, methodcaller("stride"), methodcaller("const_data_ptr")
+        return [list(map(sign, self._tensors)) for sign in signs]
+
+    def _read_bytes(self) -> Tensor:
+        shapes = zip(map(Tensor.numel, self._tensors))
+        flat = map(Tensor.as_strided, self._tensors, shapes, repeat((1,)))
+        return torch.cat(list(map(methodcaller("view", torch.uint8), flat)))
+
+    def suffices(self) -> bool:
+        """Return whether `read` can take the place of a comparison of the tensors."""
+        return bool(self._tensors) and self._versions == self._read_versions()
+
+    def read(self) -> tuple[dict[str, Any], Tensor]:
+        """Return a node with a hole, and a hole with one byte, which is 0 without a change."""
+        now = self._read_bytes()
+        has_changed = (now != self._first).any(0, keepdim=True)
+        return {"parts": self._parts, "data": now}, has_changed.view(torch.uint8)
+
+    @staticmethod
+    def repeat(saved: Mapping[str, bytes], tensors: Mapping[str, Tensor]) -> None:
+        """Write those tensors that had changed in a node of `read`."""
+        end = 0
+        for path, size, first_hash in decode(saved["parts"]):
+            data, end = saved["data"][end : end + size], end + size
+            tensor = tensors.get(path)  # the rank may have another pipeline stage now
+            if tensor is not None and 0 < size == tensor.nbytes and hash_of(data) != first_hash:
+                flat = torch.frombuffer(bytearray(data), dtype=tensor.dtype)
+                tensor.detach().copy_(flat.view(tensor.shape))
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Return whether a tensor has a version, and its elements are one piece of memory."""
+    is_dense = type(tensor) is Tensor and is_readable(tensor) and tensor.is_contiguous()
+    return is_dense and not (tensor.is_inference() or tensor.is_conj() or tensor.is_neg())
 
 
 def is_same(first: Any, now: Any) -> bool:

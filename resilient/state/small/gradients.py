@@ -23,9 +23,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from resilient.patches import around, patch
+from resilient.state.encoding import bytes_or_hole
 from resilient.torch_private.tensors import local_tensor
 
 CARRIED = "the script carries its gradients from one step into the next one"
+
+OpenWitnesses = list[tuple[list[str], Any]]
+"""Paths, each time with a hole of one byte. They have a content unless it is 0; see record.py."""
 
 _NUM_WATCHED_STEPS = 2
 _MAX_FURTHER, _MAX_ELEMENTS = 31, 1 << 18  # the witnesses after the first one of an optimizer
@@ -37,6 +41,7 @@ class CarriedGradients:
 
     Attributes:
         carried: the reason for the path of each gradient that has outlived its step.
+        open_witnesses: the rest of the last result of `commit`, which only the device knows.
 
     Args:
         params: by path.
@@ -45,6 +50,7 @@ class CarriedGradients:
 
     def __init__(self, params: Mapping[str, Tensor], objects: Iterable[Any]) -> None:
         self.carried: dict[str, str] = {}
+        self.open_witnesses: OpenWitnesses = []
         self._optimizers = [value for value in objects if isinstance(value, Optimizer)]
         self._open: dict[str, Tensor] = {}  # the parameters whose witness is not cleared yet
         self._last: set[str] = set()  # the newest result of `commit`
@@ -69,12 +75,13 @@ class CarriedGradients:
     def commit(self) -> Iterable[str]:
         """Return the paths of the witnesses that have a content at the end of a step.
 
-        Reading a gradient waits for the device. So this happens only if the script may have cleared
-        it in place: it is older than this step, or the last one was empty.
+        A gradient is read only if the script may have cleared it in place: it is older than this
+        step, or the last one was empty. Only the first commits of a call wait for the result.
         """
         self._judge(None)
         self._num_commits += 1
         found: set[str] = set()
+        self.open_witnesses = []
         for params in self._groups.values():
             has_gradient = map(is_not, map(attrgetter("grad"), params.values()), repeat(None))
             for path, param in (rest := compress(params.items(), has_gradient)):
@@ -82,17 +89,25 @@ class CarriedGradients:
                 if grad.layout is not torch.strided:
                     continue
                 is_new = path in self._last and _WAS_SEEN not in vars(grad)
-                if is_new or _has_content(param):
-                    found.update([path], self._further(islice(rest, _MAX_FURTHER)))
+                flag, further = is_new or _any_bit(param), islice(rest, _MAX_FURTHER)
+                is_late = self._num_commits > _NUM_WATCHED_STEPS
+                if is_late and isinstance(flag, Tensor) and not flag.is_cpu:
+                    paths = [path, *self._further(further)]
+                    self.open_witnesses.append((paths, bytes_or_hole(flag)))
+                elif flag:
+                    found.update([path], self._further(further))
                 vars(grad)[_WAS_SEEN] = True
                 break
         self._last = found
+        self._watch_first_steps()
+        return found
+
+    def _watch_first_steps(self) -> None:
         if self._num_commits <= _NUM_WATCHED_STEPS:
             # Without an optimizer, a gradient is seldom used. So only a restore names its loss.
             stepped = (params for key, params in self._groups.items() if key is not None)
             items = (item for params in stepped for item in params.items())
             self._watch({path: param for path, param in items if param.grad is not None})
-        return found
 
     def _further(self, params: Iterable[tuple[str, Tensor]]) -> list[str]:
         """Return those of these gradients that are small, and had a content at their first commit.
@@ -103,7 +118,7 @@ class CarriedGradients:
         for path, param in params:
             if path not in self._is_witness and self._num_commits <= _NUM_WATCHED_STEPS:
                 is_small = local_tensor(param).numel() <= _MAX_ELEMENTS
-                self._is_witness[path] = is_small and _has_content(param)
+                self._is_witness[path] = is_small and bool(_any_bit(param))
             paths.append(path)
         return list(filter(self._is_witness.get, paths))
 
@@ -128,7 +143,7 @@ class CarriedGradients:
         self._open, self._has_looked = self._open | witnesses, False
 
     def _backward(self, below: Any, *args: Any, **kwargs: Any) -> Any:
-        self._open = {path: param for path, param in self._open.items() if _has_content(param)}
+        self._open = {path: param for path, param in self._open.items() if _any_bit(param)}
         self._has_looked = True
         return below(*args, **kwargs)
 
@@ -142,7 +157,7 @@ class CarriedGradients:
             self.close()
 
 
-def _has_content(param: Tensor) -> bool:
+def _any_bit(param: Tensor) -> bool | Tensor:
     """Return whether a parameter has a dense gradient in which a bit is set."""
     grad = local_tensor(param.grad)
     if grad is None or grad.layout is not torch.strided:
@@ -150,4 +165,4 @@ def _has_content(param: Tensor) -> bool:
     if grad.is_cuda and torch.cuda.is_current_stream_capturing():
         return False
     numbers = torch.view_as_real(grad.resolve_conj()) if grad.is_complex() else grad
-    return bool(numbers.detach().view(getattr(torch, f"int{8 * numbers.itemsize}")).any())
+    return torch.any(numbers.detach().view(getattr(torch, f"int{8 * numbers.itemsize}")))

@@ -49,7 +49,7 @@ from resilient.state.objects.walk import (
     script_values_in,
     variables_of,
 )
-from resilient.state.small.gradients import CarriedGradients
+from resilient.state.small.gradients import CarriedGradients, OpenWitnesses
 from resilient.state.small.internals import ASSIGNED, Assignments
 from resilient.state.small.optimizer_probe import OptimizerProbe
 from resilient.state.small.partial_loads import PartialLoads, PartSums
@@ -148,6 +148,10 @@ class LeftOutValues:
     def close(self) -> None:
         self._gradients.close()
         self._assignments.close()
+
+    @property
+    def open_witnesses(self) -> OpenWitnesses:
+        return self._gradients.open_witnesses
 
     def for_record(self) -> Unsaved:
         """Return `unsaved` with the assignments until now, because a section may make some."""

@@ -248,7 +248,7 @@ class RankState:
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 fields.begin(name, surroundings)
-                self._watchers += [fields, *getattr(fields, "metrics", {}).values()]
+                self._watchers += _watchers_in(fields)
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
@@ -317,6 +317,8 @@ class RankState:
 
     def _read(self) -> tuple[Values, dict[str, Any]]:
         """Return the same as `_read_open`, without holes. This waits for the device."""
+        for watcher in self._watchers:
+            watcher.see_writes()
         values, large = self._read_open()
         return OpenRecord(draft_of(RankRecord(), values)).record().values, large
 
@@ -338,6 +340,10 @@ class RankState:
                 values[key] = open_value_of(plain, key)
                 if not values[key]:
                     large[key] = plain
+            for watcher in _watchers_in(fields):
+                if watcher.unseen.suffices():
+                    node, has_changed = watcher.unseen.read()
+                    values[watcher.unseen_key] = OpenValue([node, []], (has_changed, b"\0"))
         return values, large
 
     def _write(self, values: Values, snapshot: StateSnapshot | None = None) -> None:
@@ -346,6 +352,14 @@ class RankState:
         Args:
             snapshot: has the large fields. None: they keep their values.
         """
+        values = dict(values)
+        unseen = [(watcher, values.pop(watcher.unseen_key, b"")) for watcher in self._watchers]
+        self._write_fields(values, snapshot)
+        for watcher, data in unseen:
+            if data:
+                watcher.repeat_writes(load(data))
+
+    def _write_fields(self, values: Values, snapshot: StateSnapshot | None) -> None:
         now, _ = self._read()
         nodes: dict[str, Node] = {} if snapshot is None else snapshot.metadata.fields
         others = {} if snapshot is None else snapshot.others
@@ -562,6 +576,7 @@ class RankState:
         draft = replace(draft_of(record, values), digests=last.digests)
         if not is_complete:
             return replace(draft, compared=last.compared)
+        draft = replace(draft, witnesses=left_out.open_witnesses if left_out else [])
         return draft if self._before_vote is None else with_changes(draft, self._before_vote)
 
     def _read_generators(self) -> Generators:
@@ -995,6 +1010,11 @@ def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[s
     generators = Generators(*map(own.pop, GENERATOR_KEYS))
     early = {"epoch_start": record.epoch_start, "of_loaders": record.of_loaders}
     return replace(reference, generators=generators, values=own, **early)
+
+
+def _watchers_in(fields: Fields) -> list[Attributes]:
+    metrics = fields.metrics.values() if isinstance(fields, ModuleAttributes) else ()
+    return [fields, *metrics] if isinstance(fields, Attributes) else []
 
 
 def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from resilient.state.manifest import Metadata
 from resilient.state.objects.optimizers import DeviceNumbers
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.values import pack_small
+from resilient.state.small.gradients import OpenWitnesses
 from resilient.state.small.left_out import Unsaved
 from resilient.state.small.partial_loads import PartSums
 from resilient.state.small.rng import Generators
@@ -138,6 +139,7 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
         compared: the values before the vote and at the commit, for the rest of `record.earlier`.
         digests: these follow those of `record`. Each has pieces of bytes in place of its value.
         numbers: they belong to the metadata of the commit, and only travel with the record.
+        witnesses: further paths for `record.unsaved.gradients`.
     """
 
     record: RankRecord = RankRecord()
@@ -145,11 +147,14 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
     compared: tuple[OpenValues, OpenValues] = ({}, {})
     digests: tuple[tuple[int, int, list[Any]], ...] = ()
     numbers: DeviceNumbers = []
+    witnesses: OpenWitnesses = []
 
     @property
     def has_holes(self) -> bool:
         kinds = {type(piece) for _, _, pieces in self.digests for piece in pieces}
-        return bool(self.values or any(self.compared) or self.numbers or kinds - {bytes})
+        return bool(
+            self.values or any(self.compared) or self.numbers or self.witnesses or kinds - {bytes}
+        )
 
     @property
     def all_values(self) -> OpenValues:
@@ -198,6 +203,9 @@ def outline_of(draft: Draft, before: RankRecord | None = None) -> RankRecord:
 def record_from(draft: Draft) -> RankRecord:
     """Return the record for a draft that has bytes in place of all holes."""
     record = draft.record
+    if paths := [path for some, flag in draft.witnesses if any(flag) for path in some]:
+        gradients = tuple(sorted([*record.unsaved.gradients, *paths]))
+        record = replace(record, unsaved=record.unsaved._replace(gradients=gradients))
     if not (draft.values or any(draft.compared) or draft.digests):
         return record
     new = (StateDigest(s, n, digest_of(b"".join(pieces))) for s, n, pieces in draft.digests)

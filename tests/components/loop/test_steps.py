@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from resilient.devices.generation import GenerationContext
 from resilient.errors import Interrupted
-from resilient.loop.call import TrainCall
+from resilient.loop.call import TrainCall, _StopPoll
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.injector import Injector
 from resilient.loop.votes import Votes
@@ -122,6 +122,24 @@ def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeyp
                 Votes, "wait_for_all", lambda _: found.append(process.has_recorded_its_generator(3))
             )
     assert found[0]
+
+
+def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[int]:
+    process, found, _StopPoll.SLOW_STEP_S = Process(rank, 2), [], slow_step_s if rank else 1e9
+    with process.enter() as job:
+        optimizer = begin_training(job, model := DDP(nn.Linear(4, 4)))
+        while job.step < 10:
+            process.context.client.has_stop_notice = rank == 0 and job.step >= 6
+            if max(job.stop_requested() for _ in range(num_questions)):
+                found.append(job.step)
+            train_on(DATA, model, optimizer)
+            job.commit()
+    return found
+
+
+@pytest.mark.parametrize(("slow_s", "num_questions", "step"), [(1e9, 1, 8), (0, 1, 6), (1e9, 2, 6)])
+def test_a_stop_travels_with_the_votes_only_of_quick_steps(tmp_path, slow_s, num_questions, step):
+    assert run_ranks(tmp_path, 2, ask_for_a_stop, slow_s, num_questions) == [[*range(step, 10)]] * 2
 
 
 def lose_a_shard_before_the_optimizer(rank: int, gate: Path) -> list[int] | None:
