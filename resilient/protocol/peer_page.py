@@ -5,10 +5,11 @@ record that it writes to its own page, and that agent writes the record to the p
 sends to one other node, however large the job is. The agents open and authenticate the connection.
 It runs over their network, which still works if the link for the training is down.
 
-**A record leaves before the gradients.** A rank writes the record of a step before it lets other
+**A record leaves before the vote.** A rank writes the record of a step before it lets other
 ranks commit this step, and it gives the record to the kernel in the same call. So if any rank has
 committed a step, the records of all ranks are on their way, and even the death of all processes of
-a node cannot take them back.
+a node cannot take them back. Only the values that are still on a GPU follow later; see
+state/small/record_writer.py.
 
 **A step never waits for the next node.** Nothing is confirmed, and a thread sends what the kernel
 does not take at once. So a lost node can still take a record with it: if the record was too large

@@ -250,9 +250,9 @@ def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, h
         totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
     per_step = [(long - short) / (2 * 7) for short, long in zip(*totals, strict=True)]
     num_copies = 2  # the script copies the inputs and the targets
-    num_records = 2 * has_batch_norm  # each reads 48 means, 48 variances and a counter
-    assert per_step[0] == num_copies + 2 + 3 * num_records  # the vote and the digest wait, too
-    assert 0 < per_step[1] - num_records * (2 * 48 * 4 + 8) < 16 << 10  # the digest
+    num_bytes = 5 * has_batch_norm * (2 * 48 * 4 + 8)  # two tails, with the values to compare
+    assert per_step[0] <= num_copies + 1  # the optimizer is not fused, so it waits for the verdict
+    assert 0 < per_step[1] - num_bytes < 3 * 16 << 10  # the digests
 
 
 # ---------------------------------------------------------------- threads and graphs of a script

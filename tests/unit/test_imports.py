@@ -182,6 +182,8 @@ NO_PATCHES = {
     *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
     *("steps.py: self._context.step", "steps.py: context.step"),
     "internals.py: _listeners[id(owner)]",
+    "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
+    "protect.py: self.rank_state.verdict",
     "batch_hooks.py: self._epochs.shown_step",
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.

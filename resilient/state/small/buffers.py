@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterable, Mapping
-from operator import attrgetter
+from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
@@ -58,8 +58,8 @@ class ModuleBuffers(Fields):
     def _buffers(self, field: str) -> list[Tensor]:
         """Return the buffers of a field. They are looked up, because scripts may replace them."""
         name, owners = self._places.get(field, ("", ()))
-        found = [buffers.get(name) for buffers in map(module_buffers, owners)]
-        return [buffer for buffer in found if buffer is not None and buffer.numel()]
+        found = map(methodcaller("get", name), map(module_buffers, owners))
+        return list(filter(torch.numel, [buffer for buffer in found if buffer is not None]))
 
     def _by_name(self, fields: Iterable[str]) -> Tensors:
         """Return the buffers of these fields. Each name ends with its field."""

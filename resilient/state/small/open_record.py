@@ -37,7 +37,7 @@ class Delivery(NamedTuple):
 
     @property
     def has_arrived(self) -> bool:
-        """This needs no call of CUDA, which would fail after an error of the device."""
+        """Whether the ticket is there. The event could not tell after an error of the device."""
         return self.area[:TICKET_BYTES] != NO_TICKET
 
     def wait(self) -> None:

@@ -184,6 +184,28 @@ def test_many_writes_within_a_step_spare_the_step_before(page: Page) -> None:
         assert (page.kept(3), page.kept(4)) == (b"at the commit", bytes([number]))
 
 
+def test_a_tail_counts_only_with_its_ticket(page: Page) -> None:
+    page.keep(3, b"before the vote")
+    area = page.keep(3, b"head", device_bytes=16)
+    words = memoryview(page.map_areas(16)[area]).cast("Q")
+    right = page.ticket_base(area) + 7
+    for ticket, tail in (words[0], 7), (0, 7), (right, 6):  # late, refused, damaged
+        words[0], words[1] = ticket, tail
+        assert page.kept(3) == b"before the vote"
+    words[1] = 7
+    assert page.kept(3) == b"head" + words[1:].tobytes()
+
+
+def test_records_without_a_ticket_do_not_displace_those_that_count(page: Page) -> None:
+    page.keep(1, b"at the commit")
+    for step in 2, 3:
+        page.keep(step, b"before the vote")
+        page.keep(step, b"at the commit", device_bytes=8)
+    for _ in range(10):
+        page.keep(4, b"")
+    assert list(map(page.kept, (1, 2, 3))) == [b"at the commit", *[b"before the vote"] * 2]
+
+
 def test_the_newest_of_two_states_of_one_step_counts(page: Page) -> None:
     page.keep(3, b"before the gradients left")
     page.keep(3, b"at the commit")
