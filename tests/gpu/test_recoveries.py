@@ -252,7 +252,7 @@ def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, h
     num_copies = 2  # the script copies the inputs and the targets
     num_bytes = 5 * has_batch_norm * (2 * 48 * 4 + 8)  # two tails, with the values to compare
     assert per_step[0] <= num_copies + 1  # the optimizer is not fused, so it waits for the verdict
-    assert 0 < per_step[1] - num_bytes < 3 * 16 << 10  # the digests
+    assert 0 < per_step[1] - num_bytes < 4 * 16 << 10  # each tail has two digests
 
 
 # ---------------------------------------------------------------- threads and graphs of a script
