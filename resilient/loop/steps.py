@@ -13,7 +13,8 @@ step that some rank has committed.
 A usual commit waits for no other rank. This is safe, because a rank can make a step only with the
 votes of all ranks; see votes.py. So the ranks are at most one step apart, and a rank that is behind
 gets the state from one that is ahead. Only its own small state is missing there. Each rank
-therefore records this state before it votes.
+therefore records this state before it votes. A step may train on after this vote, as with a GAN or
+LBFGS. Its rank then records the state again, and its commit needs the second vote of all ranks.
 
 **On a GPU, a commit can be provisional.** If the verdict of the vote gates the optimizers, the host
 commits the step before the device has made it, and keeps the commit before. `settle` waits for the
@@ -42,9 +43,9 @@ meets this end before its optimizer step. Another script never makes that step. 
 begins in both cases, and is abandoned if the step is made after all; see `end_pass`.
 
 If the generation is aborted, a call first commits the step that is made, and then raises
-`Interrupted`. Only three kinds of commits wait for the other ranks, and can fail: that of the job's
-first step, that of a held step, and one after a collective on GPUs (see votes.py). If no rank
-can commit a step that it has made, the job returns to the newest memory checkpoint.
+`Interrupted`. Only four kinds of commits need the other ranks, and can fail: those of the job's
+first step, of a held step and of a step that trains on, and one after a collective on GPUs. If no
+rank can commit a step that it has made, the job returns to the newest memory checkpoint.
 
 A *pause* is an abort that loses no step. A rank carries it out just before its optimizer, when all
 ranks have committed the step before. Its own state is still unchanged, and no other state can
@@ -91,7 +92,7 @@ from resilient.protocol.anomalies import Anomaly, FirstResult, Rereading
 from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
-from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
+from resilient.torch_private.tensors import count_nodes, runs_step_hooks, update_cell_of
 
 MAX_UNCOMMITTED = 300
 """Number of optimizer steps that are allowed before the first commit, or after the batches of an
@@ -225,6 +226,8 @@ class Steps:
         self._has_cut_round = False  # the last batch of the newest round had no optimizer step
         self._has_prepared = False  # an optimizer was about to step since the last commit
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
+        self._num_nodes: int | None = None  # of autograd, at the first vote of this step
+        self._has_trained_on = False  # a forward pass and an update have followed this vote
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._gate = Gate()
@@ -371,9 +374,13 @@ class Steps:
         for optimizer in optimizers:
             if self.rounds is None:
                 self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
-                self._hooks.append(optimizer.register_step_post_hook(self._gate.detach))
+                self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer))
             else:
                 self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
+
+    def _after_optimizer(self, *_: Any) -> None:
+        self._gate.detach()
+        self._has_trained_on = self._num_nodes not in (None, count_nodes())
 
     def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self.rounds is not None
@@ -554,6 +561,7 @@ class Steps:
         self.settle()
         if self.is_protected and self.phase is not StepPhase.HELD:
             self._protected.rank_state.keep(self._context.step + 1)
+            self._num_nodes = count_nodes()
 
     def _watch_scalers(self) -> None:
         """Complete the gradients and vote also if a `GradScaler` skips the step of an optimizer.
@@ -804,10 +812,13 @@ class Steps:
             # The ranks do not know yet which of their values differ, so no rank may stay behind.
             self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()
+        if needs_all := self._has_trained_on and not is_held:
+            self._protected.rank_state.keep(step, is_complete=True)
+        self._num_nodes, self._has_trained_on = None, False
         self._settle_if_known()
         thread, self._guarded_thread = self._guarded_thread, 0  # a commit calls `state_dict`, too
         try:
-            with self.votes.committing():
+            with self.votes.committing(needs_all=needs_all):
                 self._protected.commit(step)
                 context.step, self._is_provisional = step, True
         finally:

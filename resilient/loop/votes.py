@@ -116,15 +116,18 @@ class Votes:
             self._has_voted_in_step = True
 
     @contextmanager
-    def committing(self) -> Iterator[None]:
+    def committing(self, *, needs_all: bool = False) -> Iterator[None]:
         """Confirm the collectives since the optimizer step. The block then commits the step.
 
         Most ranks have started no such collective. They must not depend on this vote, because their
         state is already changed, and a bad verdict would make it useless. But other ranks may have
         started one in a smaller group. So every rank votes, and only these ranks read the verdict.
+
+        Args:
+            needs_all: this rank reads it in any case.
         """
         self.before_optimizer()  # if no optimizer has stepped
-        needs_verdict = self._needs_confirmation and not self._is_covered()
+        needs_verdict = needs_all or (self._needs_confirmation and not self._is_covered())
         if needs_verdict:
             self._vote(VotePlace.COMMIT, is_gated=self.verdict is not None)
         yield

@@ -166,6 +166,12 @@ MUTANTS = {
         new="",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),
+    "a step with two updates is committed without the other ranks": Mutant(
+        "resilient/loop/steps.py",
+        old="(needs_all=needs_all)",
+        new="()",
+        killer=STEPS + "test_a_step_that_trains_on_after_its_vote_needs_all_ranks[2-offered1]",
+    ),
     "the code before the batches changes the modules twice": Mutant(
         "resilient/loop/epochs.py",
         old="self._replay.rewind_modules(is_early=is_early)",

@@ -108,6 +108,30 @@ def test_a_rank_records_its_state_before_it_votes(tmp_path):
     assert run_ranks(tmp_path, 2, find_record_after_a_failed_vote, tmp_path / "gate")[0]
 
 
+def lose_a_rank_before_the_commit(rank: int, gate: Path, num_updates: int) -> list[int] | None:
+    process = Process(rank, 2)
+    with process.enter() as job:
+        model = DDP(nn.Linear(4, 4))
+        optimizer = begin_training(job, model)
+        for _ in range(2):
+            train_on(DATA, model, optimizer)
+            job.commit()
+        for _ in range(num_updates):
+            train_on(DATA, model, optimizer)
+        if is_lost_here(rank, gate):
+            return None
+        with suppress(RuntimeError):  # this is the error of gloo
+            job.commit()
+    return process.steps_offered()
+
+
+@pytest.mark.parametrize(("num_updates", "offered"), [(1, [4]), (2, [])])
+def test_a_step_that_trains_on_after_its_vote_needs_all_ranks(tmp_path, num_updates, offered):
+    """The record of the lost rank lacks the random numbers of its second forward pass."""
+    found, _ = run_ranks(tmp_path, 2, lose_a_rank_before_the_commit, tmp_path / "gate", num_updates)
+    assert found == offered
+
+
 def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeypatch):
     process, found = Process(), []
     with process.enter() as job:

@@ -163,13 +163,11 @@ def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
 @pytest.mark.parametrize("replicas", ["ddp", "hsdp"])
 @pytest.mark.cpu_only  # on GPUs, the others would wait for the votes of these ranks
 def test_random_numbers_of_ranks_that_are_behind(launch, whole, replicas):
-    """The others have committed a step whose backward rank 3 has made, and died, and rank 0 has
-    made, and stood still: both go on with random numbers that only they had."""
+    """The others have committed a step in which rank 3 has died, and rank 0 has raised an error.
+    Both go on with random numbers that only they had."""
     arguments = (f"--replicas={replicas}",)
     expected = whole(*arguments, num_ranks=4)
-    faults = ("--fault", "late-kill:before:3:6", "--fault", "stall:before:0:6")
-    if replicas == "hsdp":  # these ranks vote before the optimizer step
-        faults = ("--fault", "late-kill:after:3:6", "--fault", "late-raise:after:0:6")
+    faults = ("--fault", "late-kill:after:3:6", "--fault", "late-raise:after:0:6")
     run = launch(NO_COPIES, script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
     assert run.code == 0, run.text()
     assert [resume_point["step"] for resume_point in resume_points_of(run)] == [7], run.text()
