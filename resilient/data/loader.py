@@ -758,12 +758,14 @@ class FrameworkLoader(JobLoader):
             batch already count in another batch. This happens if the last optimizer step of an
             epoch has fewer samples than batches. None: the framework averages the loss over each
             batch alone, so the labels do no harm.
+        to_device: function that moves a batch, if the framework's own loader would do so.
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.is_read_ahead = False
         self.mask: Callable[[Any], Any] | None = None
+        self.to_device: Callable[[Any], Any] = lambda data: data
         self._batch: GlobalBatch | None = None
         self._num_begun = 0
 
@@ -786,7 +788,7 @@ class FrameworkLoader(JobLoader):
                     data = self.mask(data)
                 if not self.is_read_ahead:
                     self.begin_backward()
-                yield self._place(data)
+                yield self.to_device(self._place(data))
 
     def _batch_at(self, position: Position) -> GlobalBatch | None:
         # The frameworks create further iterators after a fault, so these must not draw the seed.

@@ -12,6 +12,7 @@ trainer finds the same decisions in its state, and does the work again.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import inspect
 import json
 import math
@@ -21,6 +22,7 @@ from typing import Any
 
 import torch
 import transformers.trainer
+from accelerate.utils import send_to_device
 from torch.utils.data import RandomSampler, SequentialSampler
 from transformers import Trainer, TrainerCallback, TrainerState
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
@@ -262,7 +264,10 @@ class HuggingFaceAdapter(TrainerCallback):
             seed=args.seed if args.data_seed is None else args.data_seed,
         )
         if is_prepared:
-            prepare(self._loader, trainer.accelerator)
+            prepare(self._loader, accelerator := trainer.accelerator)
+            if accelerator.device_placement:  # the trainer's own copies would wait for the device
+                options = {"device": accelerator.device, "non_blocking": accelerator.non_blocking}
+                self._loader.to_device = functools.partial(send_to_device, **options)
         else:
             self._loader.wrapper = None
         if self._rollouts is not None:

@@ -13,6 +13,7 @@ import math
 import random
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, compress, repeat
 from operator import attrgetter, is_not, methodcaller
 from types import MethodType
@@ -27,6 +28,7 @@ from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, hash_of
 from resilient.state.objects.walk import (
     ATOMS,
+    CODE,
     CONTAINERS,
     GENERATORS,
     IS_CODE,
@@ -35,6 +37,7 @@ from resilient.state.objects.walk import (
     Classifier,
     attributes_of,
     elements_of,
+    has_slots,
     is_constant,
     is_readable,
     variables_of,
@@ -87,7 +90,8 @@ class Mark:
         self.code: dict[int, tuple[str, Any]] = {}
         self.tensors: list[tuple[str, Tensor]] = []
         self._views: list[Any] = []  # each shows the current elements of a container
-        self._others: list[Any] = []  # objects that have no such view
+        self._plain: list[Any] = []  # objects that have the rest in their `__dict__`
+        self._others: list[Any] = []  # objects that only a loop in Python can read
         self._on_host: list[Any] = []  # arrays, tensors and generators
         self._on_device: list[Tensor] = []
         for place, part, ruling in walk(path, value, classifier.classify):
@@ -99,7 +103,7 @@ class Mark:
             elif ruling == IS_CODE:
                 self.code[id(part)] = place, part
             if self.cost > MAX_COST or self.cost - self.num_bytes > max_walk:
-                self.blind_spots, self.tensors = {path: TOO_LARGE}, []
+                self.blind_spots, self.tensors, self._plain = {path: TOO_LARGE}, [], []
                 self._views, self._others, self._on_host, self._on_device = [], [], [], []
                 break
         self._elements, self._contents = self._read_elements(), self._read_contents()
@@ -112,6 +116,7 @@ class Mark:
         for mark in marks:
             joint.tensors += mark.tensors
             joint._views += mark._views
+            joint._plain += mark._plain
             joint._others += mark._others
             joint._on_device += mark._on_device  # they share one wait
         joint._elements, joint._device_sums = joint._read_elements(), _checksums(joint._on_device)
@@ -157,7 +162,8 @@ class Mark:
         if kind in (list, set, deque):
             self._views.append(holder)
         elif kind not in CONTAINERS:
-            self._others.append(holder)
+            is_plain = base in (None, dict) and _has_only_a_dict(holder)
+            (self._plain if is_plain else self._others).append(holder)
 
     @property
     def has_arrays(self) -> bool:
@@ -165,7 +171,8 @@ class Mark:
         return bool(self._on_host)
 
     def _read_elements(self) -> list[Any]:
-        views = self._views.copy()
+        dicts = list(map(object.__getattribute__, self._plain, repeat("__dict__")))
+        views = [*self._views, *dicts, *map(dict.values, dicts)]
         for other in self._others:
             attributes = variables_of(other)
             views += attributes, attributes.values(), elements_of(other)
@@ -237,6 +244,14 @@ class UnseenWrites:
             if tensor is not None and 0 < size == tensor.nbytes and hash_of(data) != first_hash:
                 flat = torch.frombuffer(bytearray(data), dtype=tensor.dtype)
                 tensor.detach().copy_(flat.view(tensor.shape))
+
+
+def _has_only_a_dict(holder: Any) -> bool:
+    """Return whether `variables_of` returns the `__dict__` of an object."""
+    with suppress(AttributeError):
+        is_usual = not issubclass(type(holder), CODE) and not has_slots(type(holder))
+        return is_usual and type(object.__getattribute__(holder, "__dict__")) is dict
+    return False
 
 
 def _is_plain(tensor: Tensor) -> bool:

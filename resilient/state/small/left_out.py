@@ -319,6 +319,8 @@ def _in_threads(owner: Any) -> dict[str, Any]:
     if is_of_process(owner):
         return script_values_in(owner)
     parts = attributes_of(owner).items()
+    if not any(map(is_of_process, {type(part): part for _, part in parts}.values())):
+        return {}
     return {f"{key}.{k}": v for key, part in parts for k, v in script_values_in(part).items()}
 
 
