@@ -675,12 +675,10 @@ class TrainCall:
 
     def log(self, values: dict[str, Any]) -> None:
         self.steps.check()
-        generation, rank = self.generation_context.generation, self.generation_context.rank
         repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
         step = self.steps.step if repeated is None else repeated
-        numbers = self.context.metrics.log(step, generation, rank, values)
-        if "loss" in numbers:
-            self.context.page.set_loss(numbers["loss"])
+        self.steps.lines.add(step, values, self.context.protected.context.verdict)
+        self.steps.lines.write(waits=self.steps.sections.is_running)  # it may not run again
 
     # ------------------------------------------------------------ the end
 
@@ -729,6 +727,7 @@ class TrainCall:
         self.steps.votes.confirm()  # the last checkpoint has the changes after the last step
         if self.device.type != "cpu":
             torch.accelerator.synchronize(self.device)
+        self.steps.lines.write(waits=True)
         self.monitors.finish()
         self.services.finish()
         if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice

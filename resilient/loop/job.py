@@ -381,8 +381,8 @@ class Job:
         """Record numbers for the step in progress, such as `loss=0.7`.
 
         `resilient report --html` draws them. They are written to the log directory of the job. If
-        several ranks log the same name, the plot shows the mean. If a value is a tensor on a GPU,
-        the call waits for the GPU.
+        several ranks log the same name, the plot shows the mean. In a step, the call does not wait
+        for a tensor on a GPU. So the values of the last two steps of a killed rank may be missing.
 
         Raises:
             ConfigError: a value is not a number.

@@ -1,4 +1,7 @@
-"""Writes the values of `job.log` to a file. Each process has its own file."""
+"""Writes the values of `job.log` to a file. Each process has its own file.
+
+A line waits in the process until its values have left the GPU, and its verdict is good.
+"""
 
 from __future__ import annotations
 
@@ -6,10 +9,15 @@ import json
 import math
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from resilient.errors import ConfigError
+
+if TYPE_CHECKING:
+    from resilient.protocol.page import Page
+    from resilient.state.verdict import Verdict
 
 
 class MetricsLog:
@@ -55,6 +63,59 @@ class MetricsLog:
             self._directory = ""
             self._note(f"the values of job.log() are no longer written: {error.strerror or error}")
         return numbers
+
+
+class _WaitingLine(NamedTuple):
+    """A call of `job.log`. Its values are on the host when all arrivals have happened."""
+
+    step: int
+    values: dict[str, Any]
+    arrivals: list[Any]
+    verdict: Verdict | None
+
+
+class LineQueue:
+    """The lines of one generation on their way to the log, in the order of their calls."""
+
+    def __init__(self, log: MetricsLog, page: Page, generation: int, rank: int) -> None:
+        self._log, self._page, self._place = log, page, (generation, rank)
+        self._lines: deque[_WaitingLine] = deque()
+
+    def add(self, step: int, values: Mapping[str, Any], verdict: Verdict | None) -> None:
+        """Take the present values, without a wait for the device.
+
+        Raises:
+            ConfigError: a value is not a number.
+        """
+        import torch
+
+        copies: dict[str, Any] = {}
+        devices = set()
+        for name, value in values.items():
+            is_on_gpu = type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda
+            if is_on_gpu and value.numel() == 1 and not (value.is_complex() or value.is_sparse):
+                copies[name] = value.detach().to("cpu", non_blocking=True)
+                devices.add(value.device)
+            else:
+                copies[name] = math.nan if (number := _number(name, value)) is None else number
+        arrivals = [torch.cuda.current_stream(device).record_event() for device in devices]
+        self._lines.append(_WaitingLine(step, copies, arrivals, verdict))
+
+    def write(self, *, waits: bool = False) -> None:
+        """Write the lines that are ready, or wait for all. Drop those with a bad verdict."""
+        while self._lines:
+            step, values, arrivals, verdict = self._lines[0]
+            is_known = verdict is None or verdict.poll() is not None
+            late = [arrival for arrival in arrivals if not arrival.query()]
+            if not waits and (late or not is_known):
+                return
+            for arrival in late:
+                arrival.synchronize()
+            self._lines.popleft()
+            if verdict is None or verdict.wait():
+                numbers = self._log.log(step, *self._place, values)
+                if "loss" in numbers:
+                    self._page.set_loss(numbers["loss"])
 
 
 def _number(name: str, value: Any) -> float | None:

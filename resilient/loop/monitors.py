@@ -187,6 +187,7 @@ class Monitors:
             self._compare_digests()
 
     def _compare_digests(self) -> None:
+        self._steps.settle()
         if self._context.step > self._compared_step and self._protected.replicas.digests_differ():
             self._compare_ranks()
 

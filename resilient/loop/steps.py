@@ -82,6 +82,7 @@ from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.gradients.averaging import Gradients
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
+from resilient.loop.metrics import LineQueue
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
 from resilient.loop.votes import ABORT_WAIT_S, Votes
 from resilient.patches import around, patch
@@ -177,6 +178,7 @@ class Steps:
         has_failed_read: a protected loader has raised an error since then.
         finding: why this rank leaves the generation by itself; see `leave_with`.
         finite_checks: the functions behind `check_finite`; see anomalies.py.
+        lines: those of `job.log` that are not written yet.
         optimizers: the protected optimizers.
         rounds: is set if the script uses DiLoCo.
         before_optimizer: functions that all ranks call at least once in each step, before any of
@@ -214,6 +216,8 @@ class Steps:
             generation_context, device, exact=context.exact, clock=self.clock
         )
         self.votes = Votes(context, generation_context, device, self._keep_rank_state)
+        place = generation_context.generation, generation_context.rank
+        self.lines = LineQueue(context.metrics, context.page, *place)
         self.sections = Sections(context, generation_context, self.votes)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
@@ -432,6 +436,7 @@ class Steps:
 
         self._guarded_thread = threading.get_native_id()
         patch(torch, "save", around(save), until=self._patches)
+        torch.save.__module__ = "torch"  # a pool of processes sends a function by its name
         patch(torch.nn.Module, "state_dict", around(save), until=self._patches)
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
@@ -825,7 +830,7 @@ class Steps:
             self._guarded_thread = thread
         if is_held:
             self._move(StepPhase.STEPPING)
-        context.page.progress()
+        context.page.commit_provisionally()
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
         self._connections.update()
         self._settle_if_known()
@@ -859,6 +864,8 @@ class Steps:
             self._confirm(context.step)
         elif was_provisional:
             context.step -= 1
+            context.page.set_step(context.step)
+        self.lines.write()
         return is_good
 
     def _settle_if_known(self) -> None:
@@ -892,6 +899,7 @@ class Steps:
         """Find out which step this rank has, after its train function has ended with an error."""
         self._guarded_thread = 0
         self.try_settle()
+        self.lines.write(waits=True)
 
     # ------------------------------------------------------------ epochs
 

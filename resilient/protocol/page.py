@@ -56,7 +56,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _SHARD, _NUM_SHARDS, _HEAP_BYTES = range(19, 23)
+_IS_ONCE, _SHARD, _NUM_SHARDS, _HEAP_BYTES, _IS_PROVISIONAL = range(19, 24)
 
 _NUM_SPARED = {1: 2, 2: 2, 3: 1}
 """The number of records that a write spares, by their distance in steps. The newest record of a
@@ -106,7 +106,7 @@ class Reading:
 
     Attributes:
         generation: -1 before the first generation.
-        step: the number of committed steps.
+        step: the number of committed steps, without a provisional one.
         progress_ns: the time of the last sign of progress.
         section: the name of the section that is running, or "".
         section_timeout_ns: the hang timeout of this section. 0: the usual one.
@@ -193,9 +193,18 @@ class Page:
     def commit(self, step: int) -> None:
         """Record a commit. step: the number of committed steps, including this one."""
         now = time.monotonic_ns()
-        self._words[_STEP] = step
+        self._words[_STEP], self._words[_IS_PROVISIONAL] = step, False
         self._words[_COMMIT_NS] = now
         self._words[_PROGRESS_NS] = now
+
+    def commit_provisionally(self) -> None:
+        """Show that the script is one step further than the page says, until `commit`."""
+        self._words[_IS_PROVISIONAL] = True
+        self._words[_PROGRESS_NS] = time.monotonic_ns()
+
+    @property
+    def has_provisional_step(self) -> bool:
+        return bool(self._words[_IS_PROVISIONAL])
 
     def add_times(self, times: StepTimes) -> None:
         """Show the times of the step that is about to be committed."""
@@ -205,7 +214,7 @@ class Page:
 
     def set_step(self, step: int) -> None:
         """Set the number of committed steps after a restore, which is not a commit."""
-        self._words[_STEP] = step
+        self._words[_STEP], self._words[_IS_PROVISIONAL] = step, False
 
     def set_total_steps(self, num_steps: int) -> None:
         self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0

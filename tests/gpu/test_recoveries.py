@@ -3,6 +3,7 @@ tests/jobs/recovery."""
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -37,6 +38,34 @@ def unbroken_on_mesh(unbroken, parallel: str, num_ranks: int, env: dict | None =
 def num_deaths(run: Run) -> int:
     """Return how many ranks have died, or had to be killed."""
     return len(re.findall(r"step \d+: rank \d+ died|killing rank", run.stderr))
+
+
+# ---------------------------------------------------------------- the provisional commit
+
+
+@only_emulated
+@pytest.mark.parametrize("layout", ["ddp", slow("fsdp")])
+def test_faults_and_a_stop_lose_no_provisional_step(launch, unbroken, tmp_path, layout):
+    """The host is ahead of its device at each of them."""
+    script = SCRIPT.parent / "faults" / "ahead_script.py"
+    options = (f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--memory-checkpoint-every=8")
+    kills = ("--inject=kill:rank=1,step=21",) if layout == "ddp" else ()
+    job = {"script": script, "num_ranks": 2}
+    first = launch(*options, *kills, arguments=(layout, "--with-faults"), **job).wait()
+    assert first.code == 75 and "provisional at step" in first.stdout, first.text()
+    assert [plan.resume_point.step for plan in first.plans()] == [0, 13, 21][: 2 + len(kills)]
+    last = launch(*options, arguments=(layout,), **job).wait()
+    assert last.code == 0 and last.plans()[0].resume_point.step == 28, last.text()
+    expected = unbroken(layout, **job)
+    assert_same_state(last, expected)
+    assert logged(first) | logged(last) == logged(expected) and len(logged(expected)) == 60
+
+
+def logged(run: Run) -> dict[tuple[int, int], dict]:
+    """Return the newest values of `job.log` by step and rank."""
+    text = "".join(path.read_text() for path in run.out.glob("logs/*/metrics/*.jsonl"))
+    lines = sorted(map(json.loads, text.splitlines()), key=lambda line: line["generation"])
+    return {(line["step"], line["rank"]): line["values"] for line in lines}
 
 
 # ---------------------------------------------------------------- the creation of communicators

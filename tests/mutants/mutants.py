@@ -39,6 +39,7 @@ class Mutant(NamedTuple):
 DISK = "tests/components/state/places/test_checkpoint_writer.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
+PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
 DATA = "tests/components/data/test_loader.py::"
 EXCHANGE = "tests/components/gradients/test_allreduce.py::"
@@ -48,6 +49,13 @@ STREAMS = "tests/components/data/test_stream.py::"
 
 MUTANTS = {
     # ------------------------------------------------------------ the state
+    "a provisional commit overwrites the buffers of the step before": Mutant(
+        "resilient/state/keeping/live.py",
+        old="gate = self._gate if self._open and self._open.before else None",
+        new="gate = None",
+        killer=PROVISIONAL
+        + "test_the_verdict_decides_with_which_step_a_survivor_continues[False-True]",
+    ),
     "the optimizer does not wait for the copy": Mutant(
         "resilient/state/keeping/live.py",
         old="context.wait_for_copies()",
@@ -162,7 +170,7 @@ MUTANTS = {
     ),
     "the ranks do not vote before the optimizer": Mutant(
         "resilient/loop/steps.py",
-        old="\n        self.vote_for_step(optimizer)",
+        old="\n        self.vote_for_step(optimizer, is_gated=is_gated)",
         new="",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),

@@ -42,6 +42,7 @@ def pulse(process: WorkerProcess) -> Pulse:
         is_stopped=state == diagnostics.STOPPED or lacks_data,
         sight=sight._replace(is_debugged=True) if state == diagnostics.TRACED else sight,
         service_s=sum(use.waited_s for use in process.page.services().values()),
+        has_provisional_step=process.page.has_provisional_step,
     )
 
 

@@ -115,6 +115,7 @@ class Pulse:
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
         service_s: all time that it has waited for services.
+        has_provisional_step: its script is one step further than `step` says.
     """
 
     worker: Worker
@@ -129,6 +130,7 @@ class Pulse:
     is_stopped: bool = False
     sight: Sight = _UNSEEN
     service_s: float = 0.0
+    has_provisional_step: bool = False
 
 
 class LongWork(NamedTuple):
@@ -596,7 +598,7 @@ def _is_excused(late: _Case, cases: list[_Case]) -> bool:
         case.has_own_limit
         and not _is_late(case)
         and case.limit_s > late.limit_s
-        and case.pulse.step <= late.pulse.step
+        and case.pulse.step <= late.pulse.step + late.pulse.has_provisional_step
         for case in cases
         if case is not late
     )

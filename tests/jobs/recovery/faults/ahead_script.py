@@ -1,0 +1,55 @@
+"""Trains with a fused optimizer on a slow GPU, so that the commits are provisional."""
+
+import argparse
+import ctypes
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+import resilient
+from resilient.state.snapshot import MAX_DOUBLED_BYTES, local_of
+
+parser = argparse.ArgumentParser()
+parser.add_argument("layout", choices=["ddp", "fsdp"])
+parser.add_argument("--out", type=Path)
+parser.add_argument("--with-faults", action="store_true")
+args = parser.parse_args()
+libc = ctypes.CDLL(None)
+
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    net = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 2))
+    net.register_buffer("small", torch.zeros(2))
+    net.register_buffer("large", torch.zeros(MAX_DOUBLED_BYTES // 2))
+    net.to(job.device)
+    model = fully_shard(net) if args.layout == "fsdp" else nn.parallel.DistributedDataParallel(net)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    job.protect(model=model, optimizer=optimizer)
+    is_faulty = args.with_faults and job.rank == 1
+    for step in range(job.step, 30):
+        if job._call.context.protected.live.is_provisional:
+            print(f"provisional at step {step}\n", end="")
+        if is_faulty and (step, job.generation) == (13, 0):
+            raise ValueError("an error of the script")
+        if is_faulty and step == 27:
+            job.stop()
+        loss = model(torch.randn(4, 8, device=job.device) + job.rank).square().mean()
+        loss.backward()
+        if args.with_faults:
+            delay_us = ctypes.c_void_p(500_000 if step in (12, 20, 27) else 30_000)
+            libc.cudaLaunchHostFunc(None, libc.usleep, delay_us)
+        optimizer.step()
+        optimizer.zero_grad()
+        net.small += 1
+        net.large += 1
+        job.log(loss=loss)
+        job.commit()
+    state = {name: local_of(tensor) for name, tensor in net.state_dict().items()}
+    torch.save(state, args.out / f"final-{job.rank}.pt")
+
+
+main()
