@@ -66,5 +66,4 @@ class Gate:
         self._undo.close()
 
 
-for _function in (has_gate, Gate.attach, Gate.detach):  # a script may compile `optimizer.step`
-    waits.never_compile(_function, with_callees=True)
+waits.never_compile(Gate.detach, with_callees=True)  # a script may compile `optimizer.step`

@@ -94,6 +94,7 @@ from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.torch_private.tensors import count_nodes, runs_step_hooks, update_cell_of
+from resilient.torch_private.waits import never_compile
 
 MAX_UNCOMMITTED = 300
 """Number of optimizer steps that are allowed before the first commit, or after the batches of an
@@ -994,6 +995,10 @@ class Steps:
         else:
             section.end(keeps_random=True)
             self._move(StepPhase.STEPPING)
+
+
+# If a script compiles `optimizer.step`, torch would compile the vote again in each step.
+never_compile(Steps._prepare_step, with_callees=True)
 
 
 class ClosureResult:

@@ -42,6 +42,7 @@ from resilient.state.places.memory_checkpoint import (
 from resilient.state.small.rank_state import (
     RankState,
 )
+from resilient.torch_private.waits import never_compile
 
 
 class Protected:
@@ -273,3 +274,7 @@ class Protected:
         self._hooks = []
         for part in self.replay, self.replicas, self.live, self.context, self.result, self.changes:
             part.release()
+
+
+for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled
+    never_compile(_hook, with_callees=True)
