@@ -101,6 +101,8 @@ def test_the_verdict_decides_with_which_step_a_survivor_continues(is_good, commi
         shown = process.context.page.read()
         assert (process.job.step, shown.step, shown.loss) == (5 + commits, 5, None)
         assert process.steps_offered() == [step]
+        buffers = process.context.protected.live.snapshot(step).buffers
+        assert buffers["model.1.num_batches_tracked"] == step
         shown = process.context.page.read()
         assert (process.job.step, shown.step, shown.loss) == (step, step, 0.5 if is_good else None)
     with process.train(training := Training(), ResumePoint(ResumeKind.MEMORY, step, ((0, 0),))):
