@@ -182,7 +182,7 @@ NO_PATCHES = {
     *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
     *("steps.py: self._context.step", "steps.py: context.step"),
     "steps.py: torch.save.__module__",
-    "call.py: steps.votes.flag",
+    *("call.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
     "steps.py: self._protected.context.settle",
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
