@@ -424,7 +424,11 @@ TABLE = {
            "command continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
     Option("--memory-checkpoint-every STEPS", JOB, "The steps between two checkpoints in the "
            "memory of the node, from which the job continues if all ranks die at once. With 0, "
-           "there are none. By default they cost about 0.5 % of the time.", minimum=0),
+           "there are none. By default the interval follows from their cost and from "
+           "--time-between-faults.", minimum=0),
+    Option("--time-between-faults SECONDS", JOB, "The mean training time between two faults that "
+           "return the job to a memory checkpoint. By default it begins with a published figure "
+           "for this many GPUs, and follows the faults of the job.", read=_positive),
   ),
   "Timeouts": (
     Option("--hang-timeout TIME", JOB, "The seconds without progress after which a rank has hung, "

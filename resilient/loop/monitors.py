@@ -49,6 +49,7 @@ class Monitors:
         else:
             steps.between_steps += [self._checkpoint_on_disk, self._protected.memory.checkpoint]
             steps.between_steps.append(self._copy_before_wrong_step)
+            steps.after_commit.append(self._protected.memory.note_commit)
             steps.before_last_step.append(self._copy_before_last_step)
             steps.sections.after_section.append(self._write_again)
         steps.after_batches += [self.verify, self.run_tasks]

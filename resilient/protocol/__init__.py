@@ -4,6 +4,7 @@ wire.py.
     model.py, ranks.py, activity.py   the values that both sides use
     events.py                         what the coordinator is told, and what it asks for
     resume_point.py, mesh/            the choices that both sides must understand
+    setbacks.py                       the rate of faults, and the interval of the copies
     wire.py, startup.py               the messages between an agent and its workers
     page.py, peer_page.py             the shared memory with a rank's progress and small state
     node_memory.py                    the shared memory with the memory checkpoints

@@ -37,6 +37,7 @@ from resilient.protocol.ranks import (
     iterate,
     spans,
 )
+from resilient.protocol.setbacks import Setbacks
 
 
 class Slot(NamedTuple):
@@ -558,6 +559,7 @@ class ResumePoint(Struct, frozen=True):
         probation: is set if the generation tries the code of an update.
         follows_update: code from before an update has made this step. It counts as an earlier
             start, so `is_start` is set, too.
+        setbacks: those up to this return, from which the ranks choose the interval of their copies.
     """
 
     kind: ResumeKind
@@ -576,6 +578,7 @@ class ResumePoint(Struct, frozen=True):
     only_keeps: bool = False
     probation: Probation | None = None
     follows_update: bool = False
+    setbacks: Setbacks = Setbacks()
 
     def __post_init__(self) -> None:
         check_spans(self.sources)
@@ -910,6 +913,7 @@ class Config(Struct, frozen=True):
         skips_nan: the job skips a step that poisons the state each time. Otherwise it ends.
         max_skips: how often this start of the job may decide to skip steps.
         skipped_steps: the steps that the user has chosen to skip.
+        time_between_faults_s: see `Setbacks.given_s`.
     """
 
     min_world_size: int | None = 1
@@ -939,6 +943,7 @@ class Config(Struct, frozen=True):
     skips_nan: bool = False
     max_skips: int = 10
     skipped_steps: StepSpans = ()
+    time_between_faults_s: float = 0.0
 
     @property
     def start_s(self) -> float:

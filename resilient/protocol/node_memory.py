@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import struct
 import time
 import zlib
 from collections.abc import Collection
@@ -27,6 +28,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
+from resilient.protocol.setbacks import CopyInterval
 
 MAX_SHARDS = 128
 SLOTS_PER_SHARD = 5
@@ -36,11 +38,13 @@ WRITER_SILENCE_S = 10.0
 
 _HEADER_BYTES = 1 << 17
 _SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written parts take memory.
+_INTERVAL_FORMAT = struct.Struct("qddd")
 _RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
 # Indexes of the words in the header. Single words are followed by arrays, which have one entry for
 # each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
-_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _ARRAYS = range(7)
+_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERVAL = range(7)
+_ARRAYS = _INTERVAL + len(CopyInterval._fields)
 _SUBMITTED, _RESERVED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
     _ARRAYS + index * MAX_SLOTS for index in range(8)
 )
@@ -128,6 +132,15 @@ class NodeMemory:
         self._words.release()
         self._map.close()
         os.close(self.fd)
+
+    @property
+    def interval(self) -> CopyInterval | None:
+        """The interval that the ranks have chosen in this generation. It is only for people."""
+        found = CopyInterval._make(_INTERVAL_FORMAT.unpack_from(self._map, 8 * _INTERVAL))
+        return found if found.num_steps else None
+
+    def set_interval(self, interval: CopyInterval) -> None:
+        _INTERVAL_FORMAT.pack_into(self._map, 8 * _INTERVAL, *interval)
 
     # ------------------------------------------------------------ slots
 
@@ -232,7 +245,7 @@ class NodeMemory:
     def enter(self, generation: int) -> None:
         """Begin a generation. The agent calls this before any rank enters it."""
         self._words[_GENERATION] = generation
-        self._words[_STALLED_NS] = 0
+        self._words[_STALLED_NS] = self._words[_INTERVAL] = 0
 
     def request_sending(self, checkpoint: MemoryCheckpoint) -> None:
         """Have the writer process send a checkpoint to the next node, once it is complete."""

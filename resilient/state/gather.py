@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import reduce
 from typing import Any, TypeVar
 
 import msgspec
@@ -17,6 +18,9 @@ from resilient.torch_private.process_groups import is_group_fake, process_groups
 _Tag = TypeVar("_Tag")
 _OWN_GROUP = "resilient"
 _LENGTH_BYTES, _HEAD_BYTES = 8, 128
+_REDUCE_TAG = 0x72640000
+
+Combine = Callable[[Sequence[int], Sequence[int]], Sequence[int]]
 
 
 def make_own_group() -> None:
@@ -43,6 +47,36 @@ def gather_words(words: Sequence[int], group: Any) -> list[list[int]]:
     gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size(group))]
     gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
     return [numbers.tolist() for numbers in gathered]
+
+
+def maxima(some: Sequence[int], others: Sequence[int]) -> Sequence[int]:
+    """Return the larger number at each position."""
+    return [max(pair) for pair in zip(some, others, strict=True)]
+
+
+def reduce_words(words: Sequence[int], combine: Combine, group: Any) -> Sequence[int]:
+    """Return the combination of the numbers of all ranks, after log2(ranks) rounds of messages.
+
+    The all-gather and the all-reduce of gloo both go round a ring, which takes a round for each
+    rank. Here, each round doubles the number of ranks of which a rank has heard.
+
+    Args:
+        combine: its result must depend neither on the order of the ranks nor on repetitions.
+    """
+    group = group_of(group)
+    rank, size = dist.get_rank(group), dist.get_world_size(group)
+    num_rounds = (size - 1).bit_length()
+    if size - 1 == num_rounds:  # the ring is as short, and needs no thread for its waits
+        return reduce(combine, gather_words(words, group), words)
+    for distance in (1 << number for number in range(num_rounds)):
+        mine = torch.tensor(words, dtype=torch.int64, device="cpu")
+        theirs = mine.clone()
+        receiving = group.recv([theirs], (rank - distance) % size, _REDUCE_TAG)
+        sending = group.send([mine], (rank + distance) % size, _REDUCE_TAG)
+        gloo.wait_for_message(receiving)
+        gloo.wait_for_message(sending)
+        words = combine(words, theirs.tolist())
+    return words
 
 
 def is_equal_on_all_ranks(number: int) -> bool:

@@ -20,11 +20,10 @@ from resilient.protocol.model import FaultKind
 from resilient_run.report.cost_model import Forecast, Inputs, forecast
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import Generation, Summary, summarize
-from resilient_run.report.text import counted
+from resilient_run.report.text import UNITS_S, counted, short_time
 
 MIN_FAULTS = 10
 """With fewer faults, the rate in a journal is uncertain by more than a factor of two."""
-_UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _LAUNCHERS = {"torchrun": False, "resilient": True}
 
 
@@ -39,7 +38,7 @@ class _Kind(NamedTuple):
 
 _COUNT = _Kind({"": 1}, 1, 100_000, "a whole number from 1 to 100000")
 _NUMBER = _COUNT._replace(low=0, words="a whole number from 0 to 100000")
-_TIME = _Kind(_UNITS_S, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
+_TIME = _Kind(UNITS_S, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
 _PERIOD = _TIME._replace(low=1e-6, words="a time above zero, such as 30s, 5m, 2h or 7d")
 _SHARE = _Kind({"%": 0.01}, 0, 1, "a share from 0% to 100%")
 _PRICE = _Kind({"": 1}, 0, 1e6, "a number such as 2.5")
@@ -196,8 +195,8 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     trained_s = summary.training_s - summary.lost_s + len(lost_s) * step_s
     node_time_s = _mean_nodes(summary.generations, summary.training_s) * trained_s
     fewest, most = poisson_interval(len(causes))
-    longest = _time_text(node_time_s / fewest) if fewest else "any time"
-    seen = f"{counted(len(causes), 'fault')} (95 %: {_time_text(node_time_s / most)} to {longest})"
+    longest = short_time(node_time_s / fewest) if fewest else "any time"
+    seen = f"{counted(len(causes), 'fault')} (95 %: {short_time(node_time_s / most)} to {longest})"
     if len(causes) < MIN_FAULTS:
         origin = f"{preset_mttf.origin}. The journal has only {seen}"
         return values | {"node_mttf": preset_mttf._replace(origin=origin)}
@@ -244,7 +243,7 @@ def _column(launcher: str, result: Forecast) -> tuple[str, ...]:
     return (
         launcher,
         f"{result.failures:,.1f}",
-        _time_text(result.interval_s),
+        short_time(result.interval_s),
         f"{result.interval_steps:,}",
         f"{result.standby_nodes:,}",
         f"{result.goodput:.1%}",
@@ -262,13 +261,8 @@ def _text(name: str, number: float) -> str:
     """Return a value in the form that its option takes."""
     kind = _INPUTS[name][0]
     if kind in (_TIME, _PERIOD):
-        return _time_text(number)
+        return short_time(number)
     return f"{number * 100:.3g}%" if kind is _SHARE else f"{number:g}"
-
-
-def _time_text(seconds: float) -> str:
-    unit = next((unit for unit, its_s in _UNITS_S.items() if seconds >= 2 * its_s), "s")
-    return f"{round(seconds / _UNITS_S[unit], 1 if seconds >= 10 else 3):g}{unit}"
 
 
 def _plot(path: str, job: Inputs) -> None:

@@ -306,6 +306,7 @@ def _make_config(
         outage_timeout_s=args.outage_timeout,
         skips_nan=args.on_nan == "skip",
         max_skips=args.max_skips,
+        time_between_faults_s=args.time_between_faults or 0.0,
         skipped_steps=() if args.roll_back else args.skip_steps or (),  # see `CheckpointOptions`
         min_nodes=min_nodes,
         max_nodes=max_nodes,

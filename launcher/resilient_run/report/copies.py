@@ -13,7 +13,8 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from resilient.protocol.model import Plan, SourceName, StateCopy
-from resilient_run.report.text import counted
+from resilient.protocol.setbacks import CopyInterval
+from resilient_run.report.text import counted, short_time
 
 
 class NodeCopies(Struct, frozen=True):
@@ -23,6 +24,7 @@ class NodeCopies(Struct, frozen=True):
         labels: of its ranks, of its sealed arenas, and of its memory checkpoints.
         disk_step, bucket_step: the newest step that it knows to be there, or 0.
         has_unsealed: one of its arenas has no seal at the moment.
+        interval: see `NodeMemory.interval`.
     """
 
     generation: int
@@ -30,6 +32,7 @@ class NodeCopies(Struct, frozen=True):
     disk_step: int = 0
     has_unsealed: bool = False
     bucket_step: int = 0
+    interval: CopyInterval | None = None
 
 
 class JobCopies(Struct, frozen=True):
@@ -39,11 +42,13 @@ class JobCopies(Struct, frozen=True):
         copies: the newest step in each place that has all shards.
         setbacks: a text for each kind of fault, which says how many steps its worst case loses.
         silent: the nodes that have not answered. If there are any, nothing else is known.
+        interval: a text with the interval that the ranks have chosen, and its reasons; or "".
     """
 
     copies: dict[str, int] = {}
     setbacks: dict[str, str] = {}
     silent: list[str] = []
+    interval: str = ""
 
 
 class _Held(NamedTuple):
@@ -74,7 +79,21 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     copies = {place: step for place, step in (steps | stored).items() if step >= 0}
     if len(live) < plan.world_size:  # the job starts, or recovers
         return JobCopies(copies)
-    return JobCopies(copies, _setbacks(plan, live, arenas, memory, stored))
+    interval = _interval_text(plan, known[plan.runs[0].node].interval)
+    return JobCopies(copies, _setbacks(plan, live, arenas, memory, stored), interval=interval)
+
+
+def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
+    if interval is None:
+        return ""
+    setbacks = plan.resume_point.setbacks
+    origin = f"from a published rate and {counted(len(setbacks.steps), 'recent setback')}"
+    copy, step, between = map(short_time, interval[1:])
+    return (
+        f"a memory checkpoint every {interval.num_steps} steps: it costs {copy}, a step takes "
+        f"{step}, and a fault is expected to need it every {between} "
+        f"({'--time-between-faults' if setbacks.given_s else origin})"
+    )
 
 
 def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:

@@ -21,6 +21,8 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from resilient.protocol.setbacks import best_interval
+
 MONTH_S = 30 * 86400
 
 
@@ -87,14 +89,6 @@ def goodput(mttf_s: float, restart_s: float, interval_s: float, save_s: float) -
     """
     exposure = min((interval_s + save_s) / mttf_s, 700)  # a larger exponent would overflow
     return interval_s / (mttf_s + restart_s) / math.expm1(exposure)
-
-
-def best_interval(mttf_s: float, save_s: float) -> float:
-    """Return Daly's refinement of Young's interval, which is sqrt(2 * save_s * mttf_s)."""
-    ratio = save_s / (2 * mttf_s)
-    if ratio >= 1:
-        return mttf_s
-    return math.sqrt(2 * save_s * mttf_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - save_s
 
 
 def in_repair(load: float, speed: Callable[[int], float]) -> list[float]:

@@ -76,6 +76,7 @@ _REMEDIES = {
 }
 """What to do about an exception, by the beginning of its class and message. This is only advice: no
 decision depends on a message."""
+UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
 def summary_text(summary: Summary, checkpoint_dir: str = "", *, with_traceback: bool = True) -> str:
@@ -501,6 +502,12 @@ def _error_text(error: ErrorInfo) -> str:
 
 def _type_name(error: ErrorInfo) -> str:
     return error.type_name.removeprefix("builtins.").removeprefix("__main__.")
+
+
+def short_time(seconds: float) -> str:
+    """Return a time such as "0.25s" or "7.9h", in the form that `resilient plan` reads."""
+    unit = next((unit for unit, unit_s in UNITS_S.items() if seconds >= 2 * unit_s), "s")
+    return f"{round(seconds / UNITS_S[unit], 1 if seconds >= 10 else 3):g}{unit}"
 
 
 def counted(count: int, word: str) -> str:

@@ -944,7 +944,8 @@ class WorkerPool:
         generation, first = plan.generation, plan.resume_point.step
         labels = [its for its in labels if its.generation == generation or its.step <= first]
         on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
-        return NodeCopies(generation, labels, on_disk, not all(r.is_sealed for r in records))
+        has_unsealed = not all(record.is_sealed for record in records)
+        return NodeCopies(generation, labels, on_disk, has_unsealed, interval=self._memory.interval)
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

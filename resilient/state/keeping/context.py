@@ -11,7 +11,7 @@ from typing import Any
 from resilient.errors import CheckpointMissing
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
-from resilient.state.gather import gather_words
+from resilient.state.gather import Combine, gather_words, maxima, reduce_words
 from resilient.state.manifest import Placement
 from resilient.state.moving.restore import RankOptions
 from resilient.state.places.arena import Arena
@@ -116,6 +116,11 @@ class RankContext:
         """Return the numbers of every rank, in the order of the ranks. Collective."""
         group = self.peers()
         return [words] if group is None else gather_words(words, group)
+
+    def reduce(self, words: Sequence[int], combine: Combine = maxima) -> Sequence[int]:
+        """Return the combination of the numbers of all ranks; see `reduce_words`. Collective."""
+        group = self.peers()
+        return words if group is None else reduce_words(words, combine, group)
 
     def directory(self) -> str:
         """Return the checkpoint directory, or raise `CheckpointMissing` if there is none."""

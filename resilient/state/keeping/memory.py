@@ -62,6 +62,7 @@ class MemorySaver:
         every = _common_interval([its.checkpoint_every for its in options])
         copy_every = _common_interval([its.copy_every for its in options])
         racks = [its.rack for its in options]
+        checkpoints.setbacks = context.resume_point.setbacks
         if context.verify_every and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
@@ -90,12 +91,17 @@ class MemorySaver:
         committed = self._live.committed
         return None if committed is None or self._context.withholds(committed.step) else committed
 
+    def note_commit(self) -> None:
+        """Measure the step that was just committed. This waits for no device and for no rank."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is not None and committed is not None:
+            checkpoints.note_step(committed.step)
+
     def checkpoint(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
         checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         if checkpoints is None or committed is None:
             return
-        checkpoints.pace.add(committed.step, time.monotonic())
         while checkpoints.is_due(committed.step):
             if not self._agree_on_checkpoint(checkpoints, committed) and checkpoints.is_due(
                 committed.step
@@ -131,26 +137,26 @@ class MemorySaver:
         self.checkpoint_now()
         if checkpoints is None or live.committed is None or not self.is_on:
             return False
-        while any(word for (word,) in context.all_gather([checkpoints.is_sending()])):
+        while any(context.reduce([checkpoints.is_sending()])):
             context.progress()
             time.sleep(_POLL_S)
         is_here = live.label_of(live.committed.snapshot, "memory") in checkpoints.labels()
-        return all(word for (word,) in context.all_gather([is_here]))
+        return not any(context.reduce([not is_here]))
 
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
     ) -> bool:
         """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
-        began_s = time.thread_time()
         words = checkpoints.report(committed.step, estimate_bytes(committed.snapshot))
-        reports = [Readiness(*its) for its in self._context.all_gather([*words])]
-        begins = checkpoints.agree(committed.step, reports, is_extra=is_extra)
+        of_all = Readiness(*self._context.reduce(words, Readiness.combine))
+        begins = checkpoints.agree(committed.step, of_all, is_extra=is_extra)
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and committed.step % (self._context.verify_every or 1) == 0:
             self._agreed_step = committed.step
+            self._context.settle()  # a wait for the device takes processor time, but is no cost
+            began_s = time.thread_time()
             self.copy(committed.step)
-        if begins or self._live.placement.num_shards == 1:
             checkpoints.training_thread_s = time.thread_time() - began_s
         return begins
 

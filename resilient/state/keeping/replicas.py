@@ -124,8 +124,9 @@ class Replicas:
         live = self._live
         if live.placement.sharding_id or not live.takes_digests:
             return False
-        own = [live.rank_state.digests[-1].value if live.rank_state.digests else 0]
-        return len({value for (value,) in self._context.all_gather(own)} - {0}) > 1
+        own = live.rank_state.digests[-1].value if live.rank_state.digests else 0
+        highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
+        return highest > ~inverted_lowest
 
     def drop_unused(self) -> None:
         """Free the optimizer state that only other ranks need; see `UnusedStates`."""

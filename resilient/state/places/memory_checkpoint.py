@@ -11,9 +11,9 @@ has read it back.** A copy that differs is *torn*. After the first torn copy of 
 wait for each copy before the script goes on.
 
 All ranks agree on the steps of these checkpoints, because each rank must keep its own small
-state of exactly these steps. To agree, the ranks exchange their
-`Readiness` at each checkpoint. They compute the interval from the times in these reports; see
-copy_interval.py.
+state of exactly these steps. To agree, the ranks combine their `Readiness` at each checkpoint.
+**They exchange nothing between two checkpoints.** They compute the interval from the times in these
+reports; see pace.py and protocol/setbacks.py.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
 same step. The writer process also sends each shard that only one rack has to the next node (see
@@ -48,17 +48,25 @@ from resilient.protocol.node_memory import (
     NodeMemory,
     slots_of,
 )
+from resilient.protocol.setbacks import (
+    GPU_MTTF_S,
+    MIN_INTERVAL,
+    CopyInterval,
+    Setbacks,
+    expected_between_s,
+    steps_between_copies,
+)
 from resilient.state.encoding import decode, encode
 from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.copy_interval import MIN_INTERVAL, QUIET_STEPS, Pace, interval
+from resilient.state.places.pace import Pace, steps_to_measure
 from resilient.state.places.part_files import PartImage, Piece, read_image, view_of
 from resilient.state.snapshot import Tensors, ToHost
 from resilient.state.threads import start_thread
 from resilient.state.watch import WriteWatch
 
 AUTOMATIC = -1
-"""Stands for the interval that copy_interval.py chooses."""
+"""Stands for the interval that the ranks choose."""
 
 MAX_SHARE_OF_MEMORY = 0.5
 """The largest part of the free memory that the checkpoints may use."""
@@ -69,8 +77,8 @@ MAX_SHARE_FOR_DISK = 0.9
 _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
-_NOT_READY, _READY, _IMPOSSIBLE = range(3)
-_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the minimum over all ranks decides
+_IMPOSSIBLE, _NOT_READY, _READY = range(3)  # the minimum over all ranks decides
+_SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the same
 
 
 class SlotContent(NamedTuple):
@@ -104,24 +112,42 @@ class CopyGate(Protocol):
 
 
 class Readiness(NamedTuple):
-    """The report of a rank to the other ranks, before they agree on a checkpoint.
+    """The report of one rank or of several, before the ranks agree on a checkpoint.
 
     Attributes:
         status: whether the rank could write a checkpoint now.
-        delay_us: the time that the training thread has worked or waited for the last checkpoint.
-        slowdown_us, num_samples: see `Pace`.
-        step_us: the time of a step.
         progress: the progress of its shard of the last checkpoint, from _SENDING to _DONE.
+        step_us: the time of a step.
+        delay_us: the time that the training thread has worked or waited for the last checkpoint.
+        num_copy_steps: the steps that its last measured copy has taken, or will probably take.
         must_wait: see `MemoryCheckpoints`.
+        num_samples, rank, slowdown_us: the result of the `Pace` of this rank.
     """
 
     status: int
-    delay_us: int
-    slowdown_us: int
-    num_samples: int
-    step_us: int
     progress: int
-    must_wait: int = 0
+    step_us: int
+    delay_us: int
+    num_copy_steps: int
+    must_wait: int
+    num_samples: int
+    rank: int
+    slowdown_us: int
+
+    @staticmethod
+    def combine(some: Sequence[int], others: Sequence[int]) -> Readiness:
+        """Return the common report of two sets of ranks, which may overlap."""
+        a, b = Readiness(*some), Readiness(*others)
+        # The ranks wait for each other, so all see the same slowdown. The largest of their results
+        # would only be that with the most noise.
+        return max(a, b, key=lambda report: (report.num_samples, -report.rank))._replace(
+            status=min(a.status, b.status),
+            progress=min(a.progress, b.progress),
+            step_us=min(a.step_us, b.step_us),
+            delay_us=max(a.delay_us, b.delay_us),
+            num_copy_steps=max(a.num_copy_steps, b.num_copy_steps),
+            must_wait=max(a.must_wait, b.must_wait),
+        )
 
 
 class CopyRole(NamedTuple):
@@ -134,7 +160,8 @@ class CopyRole(NamedTuple):
         own, disk: the slots to which the rank copies; see `ShardSlots`.
         used: all slots that its node uses.
         is_needed: a single fault would lose a shard without these checkpoints.
-        num_senders: the number of nodes that send a shard to the next one.
+        has_replicas: each shard has a replica that a single fault would spare.
+        has_peers: some node sends a shard to the next one.
         sends: the shard of this rank is sent.
     """
 
@@ -145,12 +172,9 @@ class CopyRole(NamedTuple):
     used: frozenset[int] = frozenset()
     is_sharded: bool = False
     is_needed: bool = False
-    num_senders: int = 0
+    has_replicas: bool = False
+    has_peers: bool = False
     sends: bool = False
-
-    @property
-    def has_peers(self) -> bool:
-        return self.num_senders > 0
 
 
 def role_of(
@@ -170,7 +194,8 @@ def role_of(
         for wanted in (node, nodes[nodes.index(node) - 1])
     )
     is_sharded = len({other for _, other in places}) > 1
-    exposed = _exposed_shards(places, racks) if is_sharded and has_copies else set()
+    without_replica = _exposed_shards(places, racks)
+    exposed = without_replica if is_sharded and has_copies else set()
     sent = exposed if len(nodes) > 1 else set()
     writing_node = {other: its_node for its_node, other in reversed(places)}
     used: set[int] = set()
@@ -187,8 +212,8 @@ def role_of(
     for index, other in enumerate(previous):
         if other in sent:
             used.update(slots_of(index).received)
-    senders = {its_node for its_node, other in places if other in sent}
-    return role._replace(used=frozenset(used), num_senders=len(senders), sends=shard in sent)
+    role = role._replace(has_replicas=not without_replica, has_peers=bool(sent))
+    return role._replace(used=frozenset(used), sends=shard in sent)
 
 
 def _exposed_shards(places: Sequence[tuple[int, int]], racks: Sequence[int]) -> set[int]:
@@ -199,13 +224,18 @@ def _exposed_shards(places: Sequence[tuple[int, int]], racks: Sequence[int]) -> 
     return {shard for shard, number in num_holders.items() if number == 1}
 
 
+def _with_margin(num_steps: int) -> int:
+    """Return the steps to allow for a copy, so that the ranks rarely meet before it is over."""
+    return num_steps + num_steps // 4
+
+
 class MemoryCheckpoints:
     """The memory checkpoints of one process, in all generations.
 
     Attributes:
         every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
         training_thread_s: processor time that the training thread has spent on the last checkpoint.
-        pace: is given the time of each step.
+        setbacks: those of the job, as all ranks of the generation know them.
         must_wait: a copy was torn, so each one must be complete before the script continues.
 
     Args:
@@ -227,7 +257,8 @@ class MemoryCheckpoints:
         self._persists = persists
         self.every = every
         self.training_thread_s = 0.0
-        self.pace = Pace()
+        self.setbacks = Setbacks()
+        self._pace = Pace()
         self.must_wait = False
         self._memory = memory
         self._note = note
@@ -251,10 +282,11 @@ class MemoryCheckpoints:
         self._whole: tuple[int, int] | None = None  # kept until `_pending` is whole
         self._is_strict = False  # the training waits if a checkpoint cannot begin in time
         self._has_arrived = True  # whether the last checkpoint has reached the next nodes
-        self._is_measured = False  # `pace` measures the last checkpoint
-        self._num_steps_to_arrive = 0  # of the last checkpoint that has ended
+        self._measured_step: int | None = None  # of the last checkpoint, if `_pace` measures it
+        self._num_own_steps = 0  # that this rank's copy of it has taken; 0 until it is over
+        self._num_copy_steps = 0  # that the checkpoint before has taken on the slowest rank
         self._last_delay_s = math.inf  # the largest `delay_us` of the checkpoint before the last
-        self._world_size = 0
+        self._rank = self._world_size = 0
         self._racks: Sequence[int] = ()  # of each rank
 
     # ------------------------------------------------------------ when
@@ -283,7 +315,7 @@ class MemoryCheckpoints:
         if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
             self._wait_reserved()
             self._unmap(list(self._slots))
-        self._role = role
+        self._role, self._rank = role, rank
         self._is_strict = role.is_needed and copy_every > 0
         if self._role.is_needed:
             every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
@@ -293,15 +325,15 @@ class MemoryCheckpoints:
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, time.monotonic())
         self._generation, self._first_step = generation, step
-        self._pending = self._whole = None
+        self._pending = self._whole = self._measured_step = None
         self._has_arrived = True  # as in a new process, because all ranks must decide alike
         self._racks = racks or [node for node, _ in places]
         if len(places) != self._world_size:  # the shards have another size
-            self.pace, self._world_size = Pace(), len(places)
-        self.pace.restart()
+            self._pace, self._world_size = Pace(), len(places)
+        self._pace.restart()
         # The training waits for the first copy that is needed, so its delay says nothing.
         self._last_delay_s = 0.0 if role.is_needed else math.inf
-        self._num_steps_to_arrive = self._num_bytes_refused = 0
+        self._num_copy_steps = self._num_bytes_refused = 0
         self._plan_first(step if self._role.is_needed else step + self._interval)
 
     def _plan_first(self, step: int) -> None:
@@ -364,6 +396,18 @@ class MemoryCheckpoints:
         """Return whether all ranks have to call `agree` at this step."""
         return step >= self._due
 
+    def note_step(self, step: int) -> None:
+        """Note that a step begins, and whether the measured copy of this rank is over."""
+        self._pace.add(step, time.monotonic())
+        began = self._measured_step
+        if began is None or self._num_own_steps or step <= began:
+            return
+        copy = self._copies.get(self._role.own)
+        if (copy is None or copy.join_unless_slow()) and self._progress() != _SENDING:
+            self._num_own_steps = step - began
+            # The copies of the other ranks also delay this one, and take about as long as before.
+            self._pace.copy_ends(max(step, began + self._num_copy_steps))
+
     def report(self, step: int, num_bytes: int) -> Readiness:
         """Return what the other ranks must know, and enlarge the slots if they are too small.
 
@@ -377,8 +421,18 @@ class MemoryCheckpoints:
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
         progress, copy = self._progress(), self._copies.get(self._role.own)
         delay_s = self.training_thread_s + (copy.waited_s if copy else 0.0)
-        cost = int(1e6 * delay_s), int(1e6 * self.pace.slowdown_s), self.pace.num_samples
-        return Readiness(self._status, *cost, int(1e6 * step_s), progress, self.must_wait)
+        age = 0 if self._measured_step is None else step - self._measured_step
+        return Readiness(
+            self._status,
+            progress,
+            step_us=int(1e6 * step_s),
+            delay_us=int(1e6 * delay_s),
+            num_copy_steps=self._num_own_steps or _with_margin(age),
+            must_wait=self.must_wait,
+            num_samples=self._pace.num_samples,
+            rank=self._rank,
+            slowdown_us=int(1e6 * self._pace.slowdown_s),
+        )
 
     def _progress(self) -> int:
         """Return the progress of this rank's shard of the last checkpoint."""
@@ -402,62 +456,64 @@ class MemoryCheckpoints:
         self._wait_copied()
         return self._progress() == _SENDING
 
-    def agree(self, step: int, reports: Sequence[Readiness], *, is_extra: bool = False) -> bool:
+    def agree(self, step: int, of_all: Readiness, *, is_extra: bool = False) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
 
         If the training has to wait, `is_due` stays True for this step.
 
         Args:
-            reports: the results of `report` on all ranks, in the order of the ranks.
+            of_all: the combination of the results of `report` on all ranks.
             is_extra: write one if possible, even if it is not time. The next one does not move.
         """
         if self._role.pair is not None:
             self._prepare()
         else:
             self._status = _READY
-        statuses = {its.status for its in reports}
-        self.must_wait |= any(report.must_wait for report in reports)
-        self._conclude(step, min(its.progress for its in reports))
+        self.must_wait |= bool(of_all.must_wait)
+        if self._measured_step is not None:  # a copy that takes longer puts the next one off
+            earliest = self._measured_step + steps_to_measure(of_all.num_copy_steps)
+            self._next, self._num_copy_steps = max(self._next, earliest), of_all.num_copy_steps
+        self._conclude(step, of_all.progress)
         is_time = step >= self._next
-        begins = (is_time or is_extra) and statuses == {_READY} and self._pending is None
+        begins = (is_time or is_extra) and of_all.status == _READY and self._pending is None
         if begins:
             self._pending = self._generation, step
             # The step after an extra checkpoint includes an evaluation.
-            self._is_measured = self._is_automatic and not is_extra
-            self.pace.copy_begins(is_measured=self._is_measured)
-            if not self._role.is_sharded:  # the optimizer step waits for it, and nothing is sent
-                self.pace.copy_ends(step + 1)
+            is_measured = self._is_automatic and not is_extra
+            self._measured_step, self._num_own_steps = step if is_measured else None, 0
+            self._pace.copy_begins(is_measured=is_measured)
+            if not is_measured:
+                self._pace.copy_ends(step + max(self._num_copy_steps, 1))
         if is_time and (begins or not self._role.is_needed):
-            self._schedule(step, reports)
+            self._schedule(step, of_all)
         # If one rank has no memory, all ranks make no checkpoints in this generation.
-        self._due = sys.maxsize if _IMPOSSIBLE in statuses else self._next_agreement(step)
+        self._due = sys.maxsize if of_all.status == _IMPOSSIBLE else self._next_agreement(step)
         return begins
 
     def _next_agreement(self, step: int) -> int:
         """Return the step of the next call of `agree`. If it is this step, the training waits."""
-        is_late, soon = step >= self._next, step + max(self._interval // 4, 1)
+        is_late = step >= self._next
         if not self._role.is_sharded or not (is_late or self._pending):
             return self._next
         if step == self._first_step or (is_late and self._is_strict and self._has_arrived):
             return step
-        if self._pending:
-            # The ranks should learn of the arrival soon, but each agreement is a collective. So
-            # they begin to ask shortly before the copy has taken as long as the last one.
-            age = step - self._pending[1]
-            soon = step + max(3 * self._num_steps_to_arrive // 4 - age, age // 4, 1)
-        return soon if is_late else min(soon, self._next)
+        num_waited = step - self._pending[1] if self._pending else self._interval
+        return step + max(num_waited // 4, 1) if is_late else self._next
 
-    def _schedule(self, step: int, reports: Sequence[Readiness]) -> None:
+    def _schedule(self, step: int, of_all: Readiness) -> None:
         """Choose the step of the next checkpoint."""
         if self._is_automatic and step > self._first_step:
             # A delay is certain however noisy the steps are, but a single one may be an accident.
-            delay_s = max(its.delay_us for its in reports) / 1e6
+            delay_s = of_all.delay_us / 1e6
             certain_s, self._last_delay_s = min(delay_s, self._last_delay_s), delay_s
-            # The ranks wait for each other, so all see the same slowdown. The largest of their
-            # results would only be that with the most noise.
-            slowdown_s = max(reports, key=lambda its: its.num_samples).slowdown_us / 1e6
-            step_s = max(min(its.step_us for its in reports), 1) / 1e6
-            self._interval = interval(max(certain_s, slowdown_s), step_s, self._role.num_senders)
+            copy_s, step_s = max(certain_s, of_all.slowdown_us / 1e6), max(of_all.step_us, 1) / 1e6
+            mttf_s = GPU_MTTF_S / self._world_size
+            expected_s = expected_between_s(mttf_s, has_replicas=self._role.has_replicas)
+            times_s = copy_s, step_s, self.setbacks.time_between_s(expected_s, step, step_s)
+            shortest = steps_to_measure(_with_margin(self._num_copy_steps))
+            self._interval = max(steps_between_copies(*times_s), shortest)
+            if self._role.pair == 0:
+                self._memory.set_interval(CopyInterval(self._interval, *times_s))
         self._agreed = (step, time.monotonic())
         self._next = step + self._interval
 
@@ -467,10 +523,8 @@ class MemoryCheckpoints:
         if turn is None or progress == _SENDING:
             return
         self._pending = None
-        self._num_steps_to_arrive = step - turn[1] if progress == _DONE else 0
-        self.pace.copy_ends(step)
-        if self._is_measured and self._role.is_sharded:
-            self._next = max(self._next, step + 1 + QUIET_STEPS)
+        if progress != _DONE and self._role.is_sharded:  # its duration may be that of a timeout
+            self._measured_step, self._num_copy_steps = None, 0
         if progress != _FAILED:
             self._whole, self._has_arrived = turn, progress == _DONE
             if self._role.pair == 0:
@@ -821,7 +875,7 @@ class _Copy:
     when the training waits. The script has often put its weights back by then.
 
     Attributes:
-        waited_s: the time that the training thread has waited.
+        waited_s: the time that the training thread has waited, unless a device works meanwhile.
 
     Args:
         pairs: (copy, source) for each tensor.
@@ -898,7 +952,8 @@ class _Copy:
             self._is_stopped |= is_aborted()
         self._may_change = True
         self._to_host.wait_for_copies()
-        self.waited_s += time.monotonic() - began_s
+        if not self._is_from_device:
+            self.waited_s += time.monotonic() - began_s
 
     def join(self) -> None:
         self._is_awaited.set()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 import torch.distributed as dist
 
+from resilient.state.gather import maxima, reduce_words
 from tests.components.ranks import run_ranks
 from tests.components.state import rank_checks
 from tests.support.forms import slow
@@ -34,6 +37,17 @@ def test_on_ranks(check, world_size, tmp_path):
 
 def test_the_newest_record_reaches_its_rank(tmp_path):
     assert run_ranks(tmp_path, 3, rank_checks.gets_its_newest_record, 3) == [True] * 3
+
+
+def test_a_reduction_hears_of_six_ranks_in_three_rounds(tmp_path):
+    assert run_ranks(tmp_path, 6, reduce_on_rank) == [([1] * 6, 3)] * 6
+
+
+def reduce_on_rank(rank):
+    combine = Mock(wraps=maxima)
+    words = reduce_words([int(rank == other) for other in range(6)], combine, None)
+    dist.barrier()
+    return words, combine.call_count
 
 
 def on_rank(rank, check, world_size, directory):

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from resilient.protocol import events as ev
+from resilient.protocol.setbacks import best_interval
 from resilient_run.commands.plan import poisson_interval
 from resilient_run.commands.tools import main
-from resilient_run.report.cost_model import best_interval, goodput, in_repair, quantile
+from resilient_run.report.cost_model import goodput, in_repair, quantile
 from tests.unit.report.journals import ROOT, Job
 
 HOUR, DAY = 3600, 86400

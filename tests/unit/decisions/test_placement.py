@@ -26,6 +26,7 @@ from resilient.protocol.model import (
     WorkerReport,
 )
 from resilient.protocol.ranks import iterate
+from resilient.protocol.setbacks import Setbacks
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.members.placement import show
@@ -599,6 +600,23 @@ def inventories(world: World) -> list[ev.NodeJoined]:
         inc = world.state.incarnations[node]
         found.append(ev.NodeJoined(node, num_slots, inc, workers, 2, None, True, world.parallel))
     return found
+
+
+def test_only_returns_to_a_memory_checkpoint_are_counted_also_by_a_new_leader() -> None:
+    world = World(2, Parallel(shard_data=True), Config(num_spares=0, time_between_faults_s=9))
+    # The second fault hits the repeated steps, and the third one repeats no step.
+    for step, copied_step in (50, 40), (45, 42), (60, 60), (90, 70):
+        known = Published(world.plan, {}, world.state.incarnations, failover.archive(world.state))
+        world.begin(step)
+        read = codec.decode(codec.encode(known))
+        inputs = failover.FailoverInputs(read, tuple(inventories(world)))
+        world.state = failover.resume(world.config, inputs, 0.0).state
+        world.tell(ev.StoreOpened(world.plan.generation + 1, "h", 1))
+        fill_memories(world, copied_step)
+        world.die("a/1")
+        world.out(step, world.own)
+        assert world.plan.resume_point.step == copied_step
+    assert world.plan.resume_point.setbacks == Setbacks((50, 90), 0, 9)
 
 
 def test_a_new_leader_knows_the_mesh() -> None:

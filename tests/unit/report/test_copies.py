@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.setbacks import CopyInterval
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
 
 RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")
@@ -59,3 +60,12 @@ def test_a_step_counts_when_its_last_shard_has_arrived() -> None:
 def test_nothing_is_claimed_without_the_answers_of_all_nodes() -> None:
     nodes = {**nodes_with(range(4)), "b": None, "d": NodeCopies(1, [])}
     assert job_copies(PLAN, nodes) == JobCopies(silent=["b", "d"])
+
+
+def test_the_job_tells_its_interval_and_the_reasons() -> None:
+    nodes = nodes_with(range(4))
+    nodes["a"] = replace(nodes["a"], interval=CopyInterval(20, 0.05, 2.5, 28440))
+    assert job_copies(PLAN, nodes).interval == (
+        "a memory checkpoint every 20 steps: it costs 0.05s, a step takes 2.5s, and a fault is "
+        "expected to need it every 7.9h (from a published rate and 0 recent setbacks)"
+    )

@@ -16,7 +16,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Spike
-from resilient.protocol.model import FaultKind
+from resilient.protocol.model import FaultKind, ResumeKind, ResumePoint
+from resilient.protocol.setbacks import Setbacks
 from resilient_run.decisions.state import JobState
 
 MAX_TOTAL_LOSSES = 10
@@ -49,6 +50,23 @@ def num_total_losses(state: JobState, next_step: int) -> int:
         return 0
     # The resume point does not show how far the checkpoints of a framework have come.
     return state.num_total_losses + (_may_be_ahead(state) and not state.has_own_checkpoints)
+
+
+def setbacks(state: JobState, point: ResumePoint) -> Setbacks:
+    """Return the setbacks for a plan that continues from this point.
+
+    A return counts only if more frequent copies would have shortened it. So a return to the disk
+    does not count, and neither does one that the user has caused, or a fault in repeated steps.
+    """
+    assert state.plan is not None
+    last = state.plan.resume_point
+    if not state.resumed_from:
+        return Setbacks((), point.step, state.config.time_between_faults_s)
+    # A dead rank may have been one step ahead of its replicas.
+    repeats = point.kind is ResumeKind.MEMORY and point.step < state.committed_step - 1
+    if repeats and has_new_step(state) and state.roll_back is None and last.probation is None:
+        return last.setbacks.with_one_at(state.committed_step)
+    return last.setbacks
 
 
 def _may_be_ahead(state: JobState) -> bool:

@@ -748,6 +748,7 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
         point,
         is_start=0 < point.step <= first_step,
         damaged_steps=state.damaged_steps,
+        setbacks=progress.setbacks(state, point),
         report_step=machines.deciding_step(state),
         first_generation=state.first_generation_of(point.version),
         precautions=replace(

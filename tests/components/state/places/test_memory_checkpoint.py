@@ -11,6 +11,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import reduce
 from types import SimpleNamespace
 
 import pytest
@@ -19,10 +20,11 @@ from msgspec.structs import astuple
 
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.setbacks import Setbacks
 from resilient.state.encoding import encode
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
 from resilient.state.watch import WriteWatch
 from resilient_run.helpers import peer_checkpoint
 from tests.components.state.writing import part_of
@@ -51,8 +53,8 @@ def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
     """As the only rank, which has agreed with itself that the memory is reserved."""
     checkpoints = MemoryCheckpoints(memory, 1, print)
     checkpoints.enter(0, 1, *ALONE)
-    assert not checkpoints.agree(1, [checkpoints.report(1, num_bytes)])
-    assert checkpoints.agree(2, [checkpoints.report(2, num_bytes)])
+    assert not checkpoints.agree(1, checkpoints.report(1, num_bytes))
+    assert checkpoints.agree(2, checkpoints.report(2, num_bytes))
     assert checkpoints.can_write
     return checkpoints
 
@@ -140,7 +142,7 @@ def test_a_state_that_has_grown_gets_larger_slots():
     checkpoints = ready(NodeMemory.create())
     large = state_of(3, 4 << 20)
     assert not begin(checkpoints, 3, large)
-    assert checkpoints.agree(4, [checkpoints.report(4, 17 << 20)])
+    assert checkpoints.agree(4, checkpoints.report(4, 17 << 20))
     assert begin(checkpoints, 4, large)
 
 
@@ -150,7 +152,7 @@ def test_the_first_checkpoint_comes_after_one_interval():
     written = [
         step
         for step in range(101, 161)
-        if checkpoints.is_due(step) and checkpoints.agree(step, [checkpoints.report(step, 1000)])
+        if checkpoints.is_due(step) and checkpoints.agree(step, checkpoints.report(step, 1000))
     ]
     assert written == [120, 140, 160]
 
@@ -163,7 +165,7 @@ def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
         checkpoints.enter(20 * generation, AUTOMATIC, *ALONE)
         for step in range(20 * generation + 1, 20 * generation + 21):
             if checkpoints.is_due(step):
-                assert not checkpoints.agree(step, [checkpoints.report(step, 9 << 20)])
+                assert not checkpoints.agree(step, checkpoints.report(step, 9 << 20))
         assert not checkpoints.is_due(step + 1000)
     assert len(lines) == 1 and "0.0 GiB are free" in lines[0]
 
@@ -178,8 +180,10 @@ def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
 
 
 def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
-    reports = [rank.report(step, 5 << 20) for rank in ranks]
-    (agreed,) = {rank.agree(step, reports) for rank in ranks}
+    for rank in ranks:
+        rank.note_step(step)
+    of_all = reduce(Readiness.combine, [rank.report(step, 5 << 20) for rank in ranks])
+    (agreed,) = {rank.agree(step, of_all) for rank in ranks}
     return agreed
 
 
@@ -326,23 +330,35 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
 
 
 @pytest.mark.parametrize(
-    ("num_steps", "added_s", "expected"), [(1, 0.0, 4), (3, 0.0, 6), (3, 1 / 32, 19)]
+    ("num_steps", "added_s", "setbacks", "expected"),
+    [
+        (1, 0.0, Setbacks(), 4),
+        (12, 0.0, Setbacks(), 18),
+        (3, 1 / 64, Setbacks(), 47),  # 0.1 % of the time
+        (3, 1 / 64, Setbacks(given_s=4200), 20),  # sqrt(2 * 3 / 64 * 4200)
+    ],
 )
-def test_the_interval_follows_from_the_whole_transfer(monkeypatch, num_steps, added_s, expected):
-    """A transfer takes some steps of 1 s, and adds some time to each of them."""
-    now_s, begun = 0.0, [0]
+def test_the_interval_follows_from_the_whole_transfer(
+    monkeypatch, num_steps, added_s, setbacks, expected
+):
+    """The transfer of one node takes some steps of 1 s, and adds some time to each of them."""
+    now_s, step, begun, met = 0.0, 0, [0], []
     clock = SimpleNamespace(monotonic=lambda: now_s, monotonic_ns=time.monotonic_ns)
     monkeypatch.setattr(memory_checkpoint, "time", clock)
     ring = Ring([0, 1], every=AUTOMATIC)
-    for step in range(1, 60):
+    while len(begun) < 8:
+        step += 1
         now_s += 1.0 + added_s * (step <= begun[-1] + num_steps)
-        if step == begun[-1] + num_steps:
-            ring.send(0, 1)
-        for rank in ring.ranks:
-            rank.pace.add(step, now_s)
-        if ring.ranks[0].is_due(step) and ring.step(step):
-            begun.append(step)
-    assert begun[-1] - begun[-2] == expected, begun
+        ring.send(*([0, 1] if step == begun[-1] + num_steps else [0]))
+        for rank, memory in zip(ring.ranks, ring.memories, strict=True):
+            memory.heartbeat()
+            rank.setbacks = setbacks
+            rank.note_step(step)
+        if ring.ranks[0].is_due(step):
+            met.append(step)
+            begun += [step] * ring.step(step)
+    assert begun[-1] - begun[-2] == ring.memories[0].interval.num_steps == expected, begun
+    assert met[-7:] == begun[1:], "the ranks meet only for their copies"
 
 
 def test_the_training_waits_only_once_for_a_node_that_does_not_answer():

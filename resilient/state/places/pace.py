@@ -1,7 +1,7 @@
-"""Chooses the number of steps between two memory checkpoints from their measured cost.
+"""Measures the cost of a memory checkpoint.
 
 The cost of a copy is the time by which it delays the training. Work on an idle core or on an idle
-link costs nothing. `Pace` measures the cost, and `interval` weighs it against the cost of a fault.
+link costs nothing. protocol/setbacks.py weighs this cost against that of a fault.
 """
 
 from __future__ import annotations
@@ -10,19 +10,11 @@ import math
 from collections import deque
 from statistics import fmean
 
-SHARE_OF_TIME = 0.005
-"""All work of `resilient` should take less than 1 % of the time. The checkpoints get half of it."""
+LATE_STEPS = 2
+"""The host notices a delay of its device this many steps late. An optimizer that waits for a copy
+delays the vote of the next step, and the host reads this vote in the step after that."""
 
-NODE_MTTF_S = 1000 / 6.5 * 86400
-"""The mean time between two failures of a node. Kokolis et al. have counted 6.5 failures in 1,000
-node-days (arXiv 2410.21680). An interval depends only on the square root of this time."""
-
-QUIET_STEPS = 2
-"""This many steps stay free of copies before each copy, so that `Pace` can compare with them."""
-
-MIN_INTERVAL, MAX_INTERVAL = 2 + QUIET_STEPS, 1000
-"""The bounds of an interval that the user has not set. A copy disturbs at least two steps."""
-
+_MAX_QUIET_STEPS = 1000
 _MIN_SAMPLES, _MAX_SAMPLES = 3, 128
 
 
@@ -40,12 +32,16 @@ class Pace:
     def restart(self) -> None:
         """Forget the times of the last steps, because the training was interrupted."""
         self._last: tuple[int, float] | None = None  # the newest step, and when it began
-        self._quiet_s: deque[float] = deque(maxlen=MAX_INTERVAL)
+        self._quiet_s: deque[float] = deque(maxlen=_MAX_QUIET_STEPS)
         self._disturbed_s: list[float] = []
         self._last_disturbed: float = -1
 
     def add(self, step: int, now_s: float) -> None:
-        """Note the time at which a step begins."""
+        """Note the time at which a step begins, before the host waits for its device.
+
+        A host that runs ahead loses its lead before a copy, and gains it again afterwards. Both
+        must fall into the disturbed steps, or the cost would be wrong by a whole step.
+        """
         last = self._last
         if last is not None and last[0] == step:
             return
@@ -70,12 +66,8 @@ class Pace:
         self._last_disturbed = math.inf
 
     def copy_ends(self, step: int) -> None:
-        """Note that the copy is over when this step begins.
-
-        This step still counts as disturbed. The ranks tell each other of the end in it, and the
-        host notices the delay of a GPU one step late.
-        """
-        self._last_disturbed = min(self._last_disturbed, step)
+        """Note that the copy is over when this step begins."""
+        self._last_disturbed = min(self._last_disturbed, step - 1 + LATE_STEPS)
 
     @property
     def num_samples(self) -> int:
@@ -95,20 +87,6 @@ class Pace:
         return max(sorted(self._samples_s)[int((num - 1 - math.sqrt(num)) / 2)], 0.0)
 
 
-def interval(copy_s: float, step_s: float, num_nodes: int) -> int:
-    """Return the number of steps from one copy to the next.
-
-    Copies may always take SHARE_OF_TIME. They take more only if this saves more time in repeated
-    steps than it costs. The sum of both is least at sqrt(2 * cost * time between failures); see
-    Young 1974, "A first order approximation to the optimum checkpoint interval". The further terms
-    of Daly 2006 do not matter, because a copy costs far less than the time between failures.
-
-    Args:
-        copy_s: the time that one set of copies adds to the steps, in seconds.
-        step_s: the time of a step.
-        num_nodes: the number of nodes whose failure would return the job to the copy.
-    """
-    interval_s = copy_s / SHARE_OF_TIME
-    if num_nodes:
-        interval_s = min(interval_s, math.sqrt(2 * copy_s * NODE_MTTF_S / num_nodes))
-    return min(max(math.ceil(interval_s / step_s), MIN_INTERVAL), MAX_INTERVAL)
+def steps_to_measure(num_copy_steps: int) -> int:
+    """Return the shortest interval with a quiet step, for a copy that takes this many steps."""
+    return num_copy_steps + LATE_STEPS + 1

@@ -1,0 +1,105 @@
+"""Says how often a job will return to a memory checkpoint, and how often a copy is worth its cost.
+
+A *setback* is a fault after which the job repeats steps from a memory checkpoint. A fault that a
+replica or an arena covers is none. The leader counts the setbacks in each plan, so a new leader
+knows them. The ranks choose their interval from them, and `resilient plan` uses the same functions.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+GPU_MTTF_S = 1024 * 7.9 * 3600
+"""The mean time between two faults, for one GPU. Kokolis et al. have measured 7.9 hours for jobs of
+1,024 GPUs (arXiv 2410.21680). An interval depends only on the square root of this time."""
+
+SHARE_WITH_REPLICAS = 0.1
+"""The share of the faults that are setbacks although each shard has a replica, such as a NaN or a
+fault in an evaluation. This is an assumption."""
+
+FREE_SHARE = 0.001
+"""The share of the time that the copies may always take."""
+
+MIN_INTERVAL = 4
+"""A copy disturbs three steps, and its cost shows only in a comparison with a fourth one."""
+
+MAX_REMEMBERED = 8
+"""Older setbacks are forgotten, so that a long calm time does not hide a new cause of faults."""
+
+
+class Setbacks(Struct, frozen=True):
+    """The recent setbacks of this start of a job. Steps are its clock, because the clocks of two
+    leaders cannot be compared, and because a job that waits has no setbacks.
+
+    Attributes:
+        steps: the highest step of the job at each of them, ascending.
+        first_step: the step at which this history begins.
+        given_s: the value of `--time-between-faults`, or 0.
+    """
+
+    steps: tuple[int, ...] = ()
+    first_step: int = 0
+    given_s: float = 0.0
+
+    def with_one_at(self, step: int) -> Setbacks:
+        """Return the history with a further setback."""
+        first_step, *steps = (self.first_step, *self.steps, step)[-1 - MAX_REMEMBERED :]
+        return replace(self, steps=tuple(steps), first_step=first_step)
+
+    def time_between_s(self, expected_s: float, step: int, step_s: float) -> float:
+        """Return the mean training time between two setbacks, for a job that is at this step.
+
+        The expected time counts as one observation. It is months for a small job, and would
+        outweigh a setback in each hour. So the job's own rate applies if it is higher. One setback
+        may be chance: the unbiased estimate from the time until the n-th one is (n - 1) / time.
+        """
+        if self.given_s:
+            return self.given_s
+        trained_s = max(max((step, *self.steps)) - self.first_step, 1) * step_s
+        number = len(self.steps)
+        return 1 / max((number + 1) / (expected_s + trained_s), (number - 1) / trained_s)
+
+
+class CopyInterval(NamedTuple):
+    """An interval that the ranks have chosen, with its reasons; see `steps_between_copies`."""
+
+    num_steps: int
+    copy_s: float
+    step_s: float
+    between_s: float
+
+
+def expected_between_s(mttf_s: float, *, has_replicas: bool) -> float:
+    """Return the mean time between two setbacks of a job with this time between two faults.
+
+    An arena does not count as a replica, because a fault of the hardware takes it along.
+    """
+    return mttf_s / SHARE_WITH_REPLICAS if has_replicas else mttf_s
+
+
+def best_interval(mttf_s: float, save_s: float) -> float:
+    """Return the work between two saves with which the saves and the repeated work cost least.
+
+    This is sqrt(2 * save_s * mttf_s) (Young 1974), with the further terms of Daly 2006, "A higher
+    order estimate of the optimum checkpoint interval for restart dumps".
+    """
+    ratio = save_s / (2 * mttf_s)
+    if ratio >= 1:
+        return mttf_s
+    return math.sqrt(2 * save_s * mttf_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - save_s
+
+
+def steps_between_copies(copy_s: float, step_s: float, between_s: float) -> int:
+    """Return the best interval in steps, or a shorter one if that costs only FREE_SHARE.
+
+    Args:
+        copy_s: the time that one memory checkpoint adds to the steps.
+        step_s: the time of a step.
+        between_s: the mean time between two setbacks.
+    """
+    interval_s = min(copy_s / FREE_SHARE, best_interval(between_s, copy_s))
+    return max(math.ceil(interval_s / step_s), MIN_INTERVAL)
