@@ -1,9 +1,12 @@
 """Measures how many steps a sharded job repeats when it loses a node.
 
-Two nodes with one rank each train 31M parameters with FSDP2 and default options, and a third is a
-standby node. All run on this machine. Each step begins with a wait, which leaves the processor idle
-as a GPU does. When the interval of the copies has settled, all processes of one node are killed at
-a random moment. A new standby node then starts, and the job trains on until the next kill.
+Two nodes with one rank each train 31M parameters with FSDP2, and a third is a standby node. All run
+on this machine. Each step begins with a wait, which leaves the processor idle as a GPU does. When
+the interval of the copies has settled, all processes of one node are killed at a random moment. A
+new standby node then starts, and the job trains on until the next kill.
+
+The repeated steps depend on the rate of faults that the job expects. The job is told the rate of
+this benchmark, which is about one fault in 40 s. A job with rare faults repeats far more steps.
 
 The time lost is the delay of the step after the one with the kill, so it includes repeated steps.
 torchrun trains without faults, for the bits and for the time of a healthy step. That time is a mean
@@ -111,7 +114,10 @@ def main() -> None:
     parser.add_argument("--settle", type=int, default=40, help="steps before the first kill")
     parser.add_argument("--wait-s", type=float, default=0.5, help="in each step")
     parser.add_argument("--tokens", type=int, default=8, help="of each rank in each step")
+    parser.add_argument("--time-between-faults", type=float, default=40, help="in seconds")
     args = parser.parse_args()
+    print(f"the job expects a fault every {args.time_between_faults:g} s", flush=True)
+    rate = f"--time-between-faults={args.time_between_faults}"
     # The surviving rank keeps its measurements, so the interval settles sooner after a recovery.
     gaps = [random.randrange(16, 28) for _ in range(args.kills)]
     kill_steps = [args.settle - 16 + its for its in itertools.accumulate(gaps)]
@@ -119,7 +125,7 @@ def main() -> None:
     script = [str(WORKLOAD), f"--steps={num_steps}", f"--tokens={args.tokens}"]
     script.append(f"--wait-s={args.wait_s}")
     with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
-        job = Job(Path(directory, "resilient-run"), [*script, f"--waiting-steps={num_steps}"])
+        job = Job(Path(directory, "resilient-run"), [rate, *script, f"--waiting-steps={num_steps}"])
         try:
             job.start_node()
             job.wait(lambda: "this node leads" in job.output())

@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import FaultKind
-from resilient_run.report.cost_model import Forecast, Inputs, forecast
+from resilient.protocol.setbacks import GPU_MTTF_S
+from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecast
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import Generation, Summary, summarize
 from resilient_run.report.text import UNITS_S, counted, short_time
@@ -41,6 +42,7 @@ _NUMBER = _COUNT._replace(low=0, words="a whole number from 0 to 100000")
 _TIME = _Kind(UNITS_S, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
 _PERIOD = _TIME._replace(low=1e-6, words="a time above zero, such as 30s, 5m, 2h or 7d")
 _SHARE = _Kind({"%": 0.01}, 0, 1, "a share from 0% to 100%")
+_SIZE = _Kind({"MB": 1e6, "GB": 1e9}, 0, 1e13, "a size such as 94MB or 12GB")
 _PRICE = _Kind({"": 1}, 0, 1e6, "a number such as 2.5")
 
 # The kind, the assumed value and the meaning of each field of `Inputs`.
@@ -49,21 +51,27 @@ _INPUTS = {
     "gpus_per_node": (_COUNT, "8", "the GPUs of each node"),
     "replica_nodes": (_COUNT, "1", "the nodes that one replica of the model needs"),
     "step": (_PERIOD, "5s", "the duration of a step"),
+    "state": (_SIZE, "12GB", "the parameters and the optimizer state on each GPU"),
     "node_mttf": (_PERIOD, "", "the mean training time of a node between two failures"),
     "node_losses": (_SHARE, "100%", "the share of the failures that take a node away"),
     "repair": (_TIME, "2d", "the mean time until a lost node is back, or is replaced"),
-    "restart": (_TIME, "6.5m", "the time from a failure until torchrun trains again"),
-    "save": (_TIME, "30s", "the time for which a checkpoint stops the training"),
+    "restart": (_TIME, "", "the time from a failure until torchrun trains again"),
+    "save": (_TIME, "1s", "the time for which an asynchronous checkpoint stops the training"),
     "interval": (_PERIOD, "", "the time between two checkpoints of torchrun, if not the best one"),
     "standby": (_NUMBER, "", "the number of standby nodes, if not the best one"),
-    "recovery": (_TIME, "31s", "the time that resilient loses to a failure, with repeated steps"),
-    "overhead": (_SHARE, "1%", "the share of the time that resilient takes in healthy steps"),
+    "recovery": (_TIME, "", "the time from a failure until resilient trains again"),
+    "overhead": (_SHARE, "", "the share of a step that the vote and the checksums take"),
+    "copy": (_TIME, "", "the time by which a memory checkpoint delays the training"),
+    "setbacks": (_SHARE, "", "the share of the failures that return to a memory checkpoint"),
     "total_loss_every": (_PERIOD, "30d", "the mean time between losses of all copies in memory"),
     "price": (_PRICE, "2", "the price of one GPU for one hour"),
 }
 _META = "arXiv 2410.21680"
 PRESETS = {
-    "meta-jobs": (f"jobs of 1,024 GPUs fail every 7.9 h ({_META})", {"node_mttf": "42.1d"}),
+    "meta-jobs": (
+        f"jobs of 1,024 GPUs fail every 7.9 h ({_META})",
+        {"node_mttf": short_time(GPU_MTTF_S / 8)},
+    ),
     "meta-rsc1": (f"6.50 failures in 1,000 node-days ({_META})", {"node_mttf": "153.8d"}),
     "meta-rsc2": (f"2.34 failures in 1,000 node-days ({_META})", {"node_mttf": "427.4d"}),
     "llama3": ("419 stops of 2,048 nodes in 54 days (arXiv 2407.21783)", {"node_mttf": "264d"}),
@@ -84,7 +92,8 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "plan",
         help="estimate what failures will cost a job, and how to set it up",
         description="Estimate what failures cost a job under torchrun and under resilient-run. An "
-        "option overrides the journal, and the journal overrides the preset.",
+        "option overrides the journal, and the journal overrides the preset. The costs of both "
+        "launchers are estimated from the size of the job, unless they are given.",
     )
     plan.add_argument("logdir", metavar="LOGDIR", nargs="?", help="the log directory of a real job")
     plan.add_argument(
@@ -104,7 +113,8 @@ def _plan(arguments: argparse.Namespace) -> int:
     if job.nodes % job.replica_nodes:
         raise ConfigError(f"--replica-nodes {job.replica_nodes} must divide the {job.nodes} nodes")
     results = {name: forecast(job, is_resilient=its) for name, its in _LAUNCHERS.items()}
-    ours = results["resilient"]
+    values |= {name: _Value(number, "estimate") for name, number in estimates(job).items()}
+    ours, theirs = results["resilient"], results["torchrun"]
     # With fewer than MIN nodes, the job must wait for a repair, and not end after ten minutes.
     wait_s = max(600, round(3 * job.repair))
     options = (
@@ -124,8 +134,9 @@ def _plan(arguments: argparse.Namespace) -> int:
     print()
     for label, *cells in zip(_LABELS, *map(_column, results, results.values()), strict=True):
         print(f"{label:<31}{cells[0]:>14}{cells[1]:>14}")
+    print(f"\n{_balance(ours, theirs)}")
     num_nodes = counted(job.nodes + ours.standby_nodes, "node")
-    print(f"\nStart resilient-run on {num_nodes}, with these options:\n{options}")
+    print(f"Start resilient-run on {num_nodes}, with these options:\n{options}")
     return 0
 
 
@@ -158,7 +169,7 @@ def _read(texts: Mapping[str, str | None], origin: str) -> dict[str, _Value]:
 def _number(name: str, text: str) -> float:
     kind = _INPUTS[name][0]
     is_whole = kind in (_COUNT, _NUMBER)
-    found = re.fullmatch(r"(\d+)()" if is_whole else r"(\d*\.?\d+)(\D?)", text)
+    found = re.fullmatch(r"(\d+)()" if is_whole else r"(\d*\.?\d+)(\D*)", text)
     if found and found[2] in kind.factors:
         number = float(found[1]) * kind.factors[found[2]]
         if kind.low <= number <= kind.high:
@@ -181,11 +192,8 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
         "step": _Value(step_s, "journal"),
     }
     # A recovery ends with its first step, which is not lost.
-    lost_s = [
-        recovery.total_s + (recovery.num_redone - 1) * step_s
-        for recovery in summary.recoveries
-        if recovery.total_s is not None
-    ]
+    totals_s = (recovery.total_s for recovery in summary.recoveries)
+    lost_s = [total_s - step_s for total_s in totals_s if total_s is not None]
     if lost_s:
         recovery_s = max(0.0, statistics.mean(lost_s))
         values["recovery"] = _Value(recovery_s, "journal: the mean of its recoveries")
@@ -203,6 +211,8 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
     num_lost = summary.num_excluded + sum(cause.kind is FaultKind.NODE_LOST for cause in causes)
     values["node_mttf"] = _Value(node_time_s / len(causes), f"journal: {seen}")
     values["node_losses"] = _Value(min(1.0, num_lost / len(causes)), "journal")
+    num_setbacks = sum(recovery.num_redone > 1 for recovery in summary.recoveries)
+    values["setbacks"] = _Value(num_setbacks / len(causes), "journal")
     return values
 
 
@@ -231,7 +241,10 @@ _LABELS = (
     "failures in a month",
     "checkpoint interval",
     "checkpoint interval in steps",
+    "steps between copies in memory",
     "standby nodes",
+    "time lost without a failure",
+    "time lost in all",
     "goodput",
     "useful share of the paid time",
     "GPU hours lost in a month",
@@ -245,12 +258,22 @@ def _column(launcher: str, result: Forecast) -> tuple[str, ...]:
         f"{result.failures:,.1f}",
         short_time(result.interval_s),
         f"{result.interval_steps:,}",
+        f"{result.copy_steps:,}" if result.copy_steps else "-",
         f"{result.standby_nodes:,}",
+        f"{result.healthy_cost:.2%}",
+        f"{1 - result.goodput:.2%}",
         f"{result.goodput:.1%}",
         f"{result.useful_share:.1%}",
         f"{result.lost_gpu_hours:,.0f}",
         f"{result.lost_money:,.0f}",
     )
+
+
+def _balance(ours: Forecast, theirs: Forecast) -> str:
+    if ours.useful_share <= theirs.useful_share:
+        return "This job gains nothing: resilient costs more time than it saves."
+    share = (1 - ours.useful_share) / (1 - theirs.useful_share)
+    return f"This job loses {share:.2f} times as much of its paid time as with torchrun."
 
 
 def _option(name: str) -> str:
@@ -262,6 +285,8 @@ def _text(name: str, number: float) -> str:
     kind = _INPUTS[name][0]
     if kind in (_TIME, _PERIOD):
         return short_time(number)
+    if kind is _SIZE:
+        return f"{number / 1e9:g}GB"
     return f"{number * 100:.3g}%" if kind is _SHARE else f"{number:g}"
 
 

@@ -11,7 +11,11 @@ The model has three parts, and needs no simulation:
    distribution depends only on the mean of the repair times, as in Erlang's loss formula.
 
 torchrun returns to the disk after each failure, and waits while a node is missing. `resilient`
-returns to the disk only if all copies in memory are lost, and continues on fewer replicas.
+returns to the disk only if all copies in memory are lost, and continues on fewer replicas. But it
+pays for a vote and a checksum in each step, and for its memory checkpoints, whose interval is that
+of a real job (protocol/setbacks.py).
+
+**None of the constants was measured on real GPUs.** They are estimates for Llama-8B on H100.
 """
 
 from __future__ import annotations
@@ -19,11 +23,24 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from resilient.protocol.setbacks import best_interval
+from resilient.protocol.setbacks import best_interval, expected_between_s, steps_between_copies
 
 MONTH_S = 30 * 86400
+
+VOTE_S = 0.0002
+"""The time that the vote adds to a step."""
+NUM_CHECKSUM_PASSES, DEVICE_BYTES_PER_S = 2, 3e12
+"""How often a GPU reads its state in each step, and how fast. An H100 has a peak of 3.35 TB/s."""
+COPY_IDLE_S = 0.05
+"""The time for which a GPU is idle while the host begins a memory checkpoint."""
+TO_HOST_BYTES_PER_S = 25e9
+"""The speed of the copy. It delays the optimizer only if it takes longer than a step."""
+ARRIVAL_BYTES_PER_S = 1e9
+"""How fast the host checks the copy of one GPU, and sends it to the next node."""
+RECOVERY_S, RESTART_S = {64: 30.0, 1024: 128.0}, {64: 75.0, 1024: 130.0}
+"""The stop after a failure, by the number of GPUs; docs/operate/plan.md has the phases."""
 
 
 @dataclass(frozen=True)
@@ -33,21 +50,25 @@ class Inputs:
     Attributes:
         interval: the time between two checkpoints under torchrun. 0: the best one.
         standby: the number of standby nodes. None: the best one.
+        restart, recovery, overhead, copy, setbacks: NaN: the result of `estimates`.
     """
 
     nodes: int
     gpus_per_node: int
     replica_nodes: int
     step: float
+    state: float
     node_mttf: float
     node_losses: float
     repair: float
-    restart: float
     save: float
-    recovery: float
-    overhead: float
     total_loss_every: float
     price: float
+    restart: float = math.nan
+    recovery: float = math.nan
+    overhead: float = math.nan
+    copy: float = math.nan
+    setbacks: float = math.nan
     interval: float = 0.0
     standby: int | None = None
 
@@ -64,6 +85,8 @@ class Forecast:
     Attributes:
         failures, lost_gpu_hours, lost_money: in 30 days on the wall clock.
         min_nodes: the job has at least this number of nodes for 99.9 % of the time, or it waits.
+        copy_steps: the interval of the memory checkpoints, or 0.
+        healthy_cost: the share of the time that is lost even without a failure.
         goodput: the progress of the job, as a share of that without failures and checkpoints.
         useful_share: the same as a share of the paid time. Standby nodes and nodes in repair are
             paid, too.
@@ -72,12 +95,34 @@ class Forecast:
     failures: float
     interval_s: float
     interval_steps: int
+    copy_steps: int
+    healthy_cost: float
     standby_nodes: int
     min_nodes: int
     goodput: float
     useful_share: float
     lost_gpu_hours: float
     lost_money: float
+
+
+def estimates(job: Inputs) -> dict[str, float]:
+    """Return the inputs that were left open, as they follow from the size of the job."""
+
+    def by_size(times_s: dict[int, float]) -> float:
+        (few, few_s), (many, many_s) = times_s.items()
+        return few_s + (many_s - few_s) * (job.nodes * job.gpus_per_node - few) / (many - few)
+
+    pass_s = job.state / DEVICE_BYTES_PER_S
+    added_s = VOTE_S + NUM_CHECKSUM_PASSES * pass_s
+    found = {
+        "restart": by_size(RESTART_S),
+        "recovery": by_size(RECOVERY_S),
+        "overhead": added_s / (job.step + added_s),
+        # The scan for NaN is a further pass.
+        "copy": COPY_IDLE_S + pass_s + max(job.state / TO_HOST_BYTES_PER_S - job.step, 0),
+        "setbacks": 1 / expected_between_s(1, has_replicas=job.replica_nodes < job.nodes),
+    }
+    return {name: value for name, value in found.items() if math.isnan(getattr(job, name))}
 
 
 def goodput(mttf_s: float, restart_s: float, interval_s: float, save_s: float) -> float:
@@ -115,6 +160,7 @@ def quantile(shares: list[float], level: float) -> int:
 
 def forecast(job: Inputs, *, is_resilient: bool) -> Forecast:
     """Return the forecast for `resilient` or for torchrun."""
+    job = replace(job, **estimates(job))  # type: ignore[arg-type]
     if job.standby is not None:
         return _with_standby(job, job.standby, is_resilient)
     load = job.node_losses * job.repair / job.mttf_s
@@ -134,7 +180,7 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     load = job.node_losses * job.repair / (job.mttf_s + stop_s)
     shares = in_repair(load, lambda number: num_training(number) / job.nodes)
     speed = sum(share * num_training(number) for number, share in enumerate(shares)) / job.nodes
-    disk_mttf_s = job.mttf_s
+    disk_mttf_s = 1 / (1 / job.total_loss_every + 1 / job.mttf_s)
     if is_resilient:  # if the job has only one node, its loss takes all copies in memory along
         only_node = job.node_losses / job.mttf_s if job.nodes == 1 else 0.0
         disk_mttf_s = 1 / (1 / job.total_loss_every + only_node)
@@ -143,14 +189,25 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     wanted_s = (not is_resilient and job.interval) or best_interval(disk_mttf_s, job.save)
     num_steps = max(1, round(wanted_s / job.step))
     ratio = speed * goodput(disk_mttf_s, job.restart, num_steps * job.step, job.save)
-    if is_resilient:  # each committed step is as good as a checkpoint that costs nothing
+    copy_steps, healthy = 0, 1 / (1 + job.save / (num_steps * job.step))
+    if is_resilient:
+        arrival_s = job.state / ARRIVAL_BYTES_PER_S
+        between_s = job.mttf_s / max(job.setbacks, 1e-9)
+        copy_steps = steps_between_copies(job.copy, job.step, between_s)
+        copy_steps = max(copy_steps, math.ceil(arrival_s / job.step))
+        healthy *= (1 - job.overhead) / (1 + job.copy / (copy_steps * job.step))
+        # Each committed step is as good as a checkpoint that costs nothing.
         ratio *= goodput(job.mttf_s, stop_s, job.step, 0) * (1 - job.overhead)
+        # A setback also repeats the steps in which the newest copy was on its way.
+        ratio *= goodput(between_s, arrival_s, copy_steps * job.step, job.copy)
     useful_share = ratio * job.nodes / (job.nodes + standby)
     lost_gpu_hours = (1 - useful_share) * (job.nodes + standby) * job.gpus_per_node * MONTH_S / 3600
     return Forecast(
         failures=speed * MONTH_S / (job.mttf_s + stop_s),
         interval_s=num_steps * job.step,
         interval_steps=num_steps,
+        copy_steps=copy_steps,
+        healthy_cost=1 - healthy,
         standby_nodes=standby,
         min_nodes=max(unit, num_training(quantile(shares, 0.999))),
         goodput=ratio,

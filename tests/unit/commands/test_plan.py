@@ -87,7 +87,7 @@ def test_one_failure_rate_explains_all_standby_pools_of_byterobust():
 
 def test_the_effective_training_time_of_ft_hsdp(plan):
     """Its failure "every 18 minutes" is on the wall clock, and so includes the stall."""
-    job = f"--nodes 12 --save 0s --overhead 0% {WITHOUT_REPAIRS}"
+    job = f"--nodes 12 --save 0s --overhead 0% --copy 0s --setbacks 0% {WITHOUT_REPAIRS}"
     synchronous = plan(f"{job} --node-mttf {12 * (18 - 10)}m --restart 10m")["torchrun"]
     assert synchronous["goodput"] == pytest.approx(0.44, abs=0.005)
     # The stall of 3 minutes has two parts: one of 12 replicas leaves, and is back 7 minutes later.
@@ -128,13 +128,21 @@ def simulate(nodes: int, standby: int, unit: int, stop_s: float, interval_s: flo
 
 @pytest.mark.parametrize(("nodes", "replica_nodes"), [(4, 1), (32, 1), (64, 8)])
 def test_the_model_agrees_with_a_simulation(plan, nodes, replica_nodes):
-    job = "--node-mttf 10d --repair 12h --restart 5m --recovery 1m --overhead 0%"
+    job = "--node-mttf 10d --repair 12h --restart 5m --recovery 1m --save 30s --overhead 0%"
+    job += " --copy 0s --setbacks 0%"
     found = plan(f"--nodes {nodes} --replica-nodes {replica_nodes} {job} --total-loss-every 99999d")
     theirs, ours = found["torchrun"], found["resilient"]
     expected = simulate(nodes, theirs["standby_nodes"], nodes, 300, theirs["interval_s"], 30)
     assert theirs["goodput"] == pytest.approx(expected, abs=0.003)
     expected = simulate(nodes, ours["standby_nodes"], replica_nodes, 60, 5, 0)
     assert ours["goodput"] == pytest.approx(expected, abs=0.003)
+
+
+def test_the_copies_and_their_repeated_steps_agree_with_a_simulation(plan):
+    job = "--nodes 64 --replica-nodes 64 --node-mttf 10d --repair 12h --standby 20 --state 0GB"
+    ours = plan(f"{job} --recovery 1m --copy 9s --total-loss-every 99999d")["resilient"]
+    expected = simulate(64, 20, 64, 60, 5 * ours["copy_steps"], 9)
+    assert ours["goodput"] == pytest.approx(expected, abs=0.001)
 
 
 @pytest.mark.parametrize("save_s", [1, 30, 600, 3000])
@@ -176,7 +184,7 @@ def test_a_journal_gives_the_times_and_with_enough_faults_the_rate(plan, tmp_pat
         name: its["value"] for name, its in inputs.items() if its["origin"][:7] == "journal"
     }
     expected = {"nodes": 1, "gpus_per_node": 4, "step": 2, "recovery": 3, "node_losses": 0}
-    assert measured == pytest.approx(expected | {"node_mttf": 100.2})
+    assert measured == pytest.approx(expected | {"node_mttf": 100.2, "setbacks": 0})
 
 
 def test_with_few_faults_the_rate_is_that_of_the_preset(plan, tmp_path):
@@ -192,6 +200,19 @@ def test_the_page_shows_the_real_output(capsys):
     )
     command, printed = block[0]
     assert main(command.split()) == 0 and capsys.readouterr().out == printed
+
+
+def test_the_readme_shows_the_real_balance(capsys):
+    text = (ROOT / "README.md").read_text()
+    (command,) = re.findall(r"`resilient (plan --.*?)`", text)
+    rows = re.findall(r"\| ([\d,]+) \| (\S+) % \| (\S+) % \| (\S+) % \| `(--nodes.*?)` \|", text)
+    assert {row[0] for row in rows} == {"8", "64", "1,024"}
+    for gpus, theirs, ours, healthy, options in rows:
+        assert main(f"{command} {options}".split()) == 0
+        printed = " ".join(capsys.readouterr().out.split())
+        assert gpus == f"{8 * int(options.split()[1]):,}"
+        assert f" {healthy}% time lost in all {theirs}% {ours}% " in printed
+        assert ours == theirs or ("gains nothing" in printed) == (float(ours) > float(theirs))
 
 
 @pytest.mark.slow
