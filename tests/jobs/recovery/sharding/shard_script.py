@@ -119,9 +119,6 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         os.kill(os.getpid(), signal.SIGBUS)
     elif kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
-    elif kind == "stall":  # until the generation has ended; what comes next finds that out
-        wait_at_gate(lambda: job._call.context.client.is_aborted(job.generation))
-        return
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.
         job._call.context.client.abort_connections()
