@@ -11,8 +11,8 @@ $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)
 	@cp __init__.py $(OUT) && echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part && mv $@.part $@
 
 # torch opens the driver and NVML by name. It finds a library with this name that is already loaded.
-$(OUT)/runtime.so: runtime.cpp nccl.cpp emulator.h | $(OUT)
-	@$(call link,runtime.cpp nccl.cpp -Xlinker -soname=libcuda.so.1)
+$(OUT)/runtime.so: runtime.cpp nccl.cpp launch.cpp emulator.h ../../../resilient/state/sums.cu | $(OUT)
+	@$(call link,runtime.cpp nccl.cpp launch.cpp -Xlinker -soname=libcuda.so.1)
 
 $(OUT)/nvml.so: $(OUT)/runtime.so
 	@$(call link,-Xlinker -soname=libnvidia-ml.so.1 -Xlinker --no-as-needed $<)
