@@ -10,7 +10,7 @@ import random
 import pytest
 
 from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import needs_gpus, only_emulated
+from tests.gpu.conftest import needs_gpus
 from tests.jobs.recovery.faults.test_endurance import kill_at_random, wait_step
 from tests.jobs.recovery.harness import SCRIPT, Launch, Run
 from tests.support.forms import nightly
@@ -52,13 +52,6 @@ def test_ranks_die_at_random_moments(launch, num_ranks, arguments, num_kills):
     assert not wrong_states(run)
     assert "killing rank" not in run.stderr, f"a survivor is lost\n{run.text()}"
     assert len([e for e in run.events("WorkerExited") if e["status"] == -9]) >= num_kills
-
-
-@pytest.mark.slow
-@only_emulated
-def test_the_same_kills_do_damage_without_the_votes(launch):
-    run = killed_at_random(launch, 3, 60, "--no-votes")
-    assert wrong_states(run), "the test above cannot fail"
 
 
 PLACES = {

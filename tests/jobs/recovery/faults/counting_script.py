@@ -19,7 +19,6 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient.loop.votes
-from resilient.loop.votes import Votes
 from resilient.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS, is_last_step, wait_at_gate
 
@@ -34,7 +33,6 @@ parser.add_argument("--late-s", type=float, default=0.03, help="of the control t
 parser.add_argument("--late-after-garbage", action="store_true", help="it first waits for that")
 parser.add_argument("--collectives", nargs="*", choices=PLACES, default=[], help="in each step")
 parser.add_argument("--strike", help="rank 1 dies once, instead of joining this collective")
-parser.add_argument("--no-votes", action="store_true", help="each rank trusts its own results")
 parser.add_argument("--odd-section", choices=("alone", "fails"), help="what rank 1 does in it")
 parser.add_argument("--fused", action="store_true", help="the verdict gates the optimizer")
 ARGS = parser.parse_args()
@@ -49,10 +47,6 @@ def on_abort_late(client: AgentClient, generation: int, on_abort=AgentClient.abo
 
 
 AgentClient.abort = on_abort_late
-if ARGS.no_votes:
-    Votes.wait_for_all = lambda votes, *_: votes._wait_for_device() or True
-    Votes._cast = lambda *_, **__: None
-    Votes._is_confirmed = lambda votes: True
 
 
 if ARGS.strike == "order":

@@ -1,0 +1,1 @@
+"""Kills ranks on emulated GPUs, and compares each recovery with torchrun. Begin at campaign.py."""

@@ -1,0 +1,52 @@
+"""What the campaign tells the ranks of a job, and the notes with which they answer."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from pathlib import Path
+from typing import Any, NamedTuple
+
+COPY_EVERY = 8
+"""The steps between two memory checkpoints."""
+NUM_RANKS = 3
+"""One rank dies, the next one of the ring is aborted, and the third one gets the garbage."""
+
+
+class KillOrder(NamedTuple):
+    """One job.
+
+    Attributes:
+        habits: words that choose what the script does; see script.py.
+        num_faults: each fault kills one rank, and some kill another one during the abort.
+        mutant: the name of a mistake in the runtime; see `faults.MUTANTS`.
+        windows: the moment of each fault; see `faults.WINDOWS`. By default, they are random.
+    """
+
+    habits: str
+    num_faults: int
+    seed: int
+    mutant: str = ""
+    windows: tuple[str, ...] = ()
+
+    def has(self, habit: str) -> bool:
+        return habit in self.habits.split()
+
+
+def window_step(first_step: int) -> int:
+    """Return a usual step after the first memory checkpoint of a generation. At each power of two,
+    the ranks would compare their values."""
+    steps = itertools.count(first_step + COPY_EVERY + 3)
+    return next(step for step in steps if step.bit_count() > 1 and (step + 1).bit_count() > 1)
+
+
+def write_note(path: Path, **note: Any) -> None:
+    """Append a line with one call, so that neither another rank nor a kill can divide it."""
+    with open(path, "ab", buffering=0) as file:
+        file.write(f"\n{json.dumps(note)}\n".encode())
+
+
+def read_notes(path: Path, kind: str) -> list[dict[str, Any]]:
+    lines = path.read_text().splitlines() if path.exists() else ()
+    start = f'{{"kind": "{kind}"'
+    return [json.loads(line) for line in lines if line.startswith(start) and line.endswith("}")]
