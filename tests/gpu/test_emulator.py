@@ -149,6 +149,43 @@ def test_a_thread_without_a_device_creates_a_context_on_gpu_0(python, other_gpus
     assert list(usage.has_context)[:3] == [1, 1, 0]
 
 
+@only_emulated
+def test_the_clock_charges_real_sizes_and_tells_the_waits_apart(python):
+    python(
+        """
+        import gpu_emulator
+        clock = gpu_emulator.Clock()
+        clock.start(3600, is_hollow=True)
+        small, large = torch.ones(2, 2, device="cuda"), torch.empty(335 * 10**6, device="cuda")
+        pinned, stream = torch.empty(2, 2, pin_memory=True), torch.cuda.current_stream()
+
+        def added(action, *names):
+            before, _, after = clock.read(), action(), clock.read()
+            return [after[name] - before[name] for name in names]
+
+        assert added(large.neg_, "kernels_ns") == [802_000]  # twice 1.34 GB at 3.35 TB/s
+        old, _, fresh = stream.record_event(), small @ small, stream.record_event()
+        waits = "num_old_waits", "num_fresh_waits", "num_drains", "num_sync_copies"
+        assert added(lambda: pinned.copy_(small, non_blocking=True), *waits) == [0, 0, 0, 0]
+        assert added(old.synchronize, *waits) == [1, 0, 0, 0] and not fresh.query()
+        assert added(fresh.synchronize, *waits) == [0, 1, 0, 0] and fresh.query()
+        assert added(torch.cuda.synchronize, *waits) == [0, 0, 1, 0]
+        assert added(small[0, 0].item, *waits) == [0, 0, 1, 1]
+
+        def step():  # the GPU is idle for the second of these two hours
+            small @ small, clock.spend(7200)
+
+        def overlap():  # two streams share one GPU
+            with torch.cuda.Stream():
+                small @ small
+            small @ small
+
+        for action, hours in (step, [2, 1]), (overlap, [2, 2]):
+            assert [round(ns / 3600e9) for ns in added(action, "device_ns", "kernels_ns")] == hours
+        """
+    )
+
+
 def test_the_emulator_stays_small():
     paths = [path for path in Path(emulator.__file__).parent.iterdir() if path.is_file()]
-    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 1500
+    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 2000

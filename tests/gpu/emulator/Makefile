@@ -4,15 +4,17 @@
 SITE := $(shell $(PYTHON) -c "import sysconfig; print(sysconfig.get_path('platlib'))")
 OUT  := $(SITE)/gpu_emulator
 INCLUDES := $(addprefix -isystem $(SITE)/,torch/include nvidia/cu13/include nvidia/nccl/include)
-# A file gets its name only when it is whole. Otherwise make would keep what a killed build has left.
+# A file gets its name only when it is whole. Otherwise make would keep what a killed build has left,
+# and a build would break the programs that run meanwhile.
 link = $(CXX) -std=c++20 -O1 -shared -fPIC -pthread $(INCLUDES) -o $@.part $(1) && mv $@.part $@
 
 $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)/nvml.so
-	@cp __init__.py $(OUT) && echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part && mv $@.part $@
+	@cp __init__.py $(OUT)/init.part && mv $(OUT)/init.part $(OUT)/__init__.py
+	@echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part && mv $@.part $@
 
 # torch opens the driver and NVML by name. It finds a library with this name that is already loaded.
-$(OUT)/runtime.so: runtime.cpp nccl.cpp launch.cpp emulator.h ../../../resilient/state/sums.cu | $(OUT)
-	@$(call link,runtime.cpp nccl.cpp launch.cpp -Xlinker -soname=libcuda.so.1)
+$(OUT)/runtime.so: runtime.cpp nccl.cpp launch.cpp clock.cpp emulator.h ../../../resilient/state/sums.cu | $(OUT)
+	@$(call link,runtime.cpp nccl.cpp launch.cpp clock.cpp -Xlinker -soname=libcuda.so.1)
 
 $(OUT)/nvml.so: $(OUT)/runtime.so
 	@$(call link,-Xlinker -soname=libnvidia-ml.so.1 -Xlinker --no-as-needed $<)

@@ -42,6 +42,58 @@ def usages(directory):
     return found
 
 
+class Reading(ctypes.Structure):
+    """The times of a `Clock`, and the counts of its process. clock.cpp has the same layout.
+
+    Waits and synchronous copies count only in the main thread and in the threads of autograd.
+
+    Attributes:
+        host_ns, blocked_ns: the time of the host, and the part in which it has waited for the GPU.
+        device_ns: the time at which the default stream will have done all that was launched.
+        kernels_ns, to_host_ns, to_device_ns, links_ns: the durations of all kernels, copies and
+            collectives. For the rest of `device_ns` after `kernels_ns`, the GPU is *idle*.
+        num_products: the kernels that are convolutions, or products of matrices.
+        num_drains: the waits for a whole stream, or for the device.
+        num_fresh_waits: the waits for an event with no product behind it. The GPU then runs dry.
+        num_old_waits: the waits for other events, such as the verdict of the step before.
+        num_sync_copies: the copies that block, or whose memory on the host is not pinned.
+    """
+
+    _fields_ = tuple(
+        (name, ctypes.c_int64)
+        for name in (
+            *("host_ns", "blocked_ns", "device_ns", "kernels_ns", "to_host_ns", "to_device_ns"),
+            *("links_ns", "num_kernels", "num_products", "num_drains", "num_fresh_waits"),
+            *("num_old_waits", "num_sync_copies"),
+        )
+    )
+
+
+class Clock:
+    """Computes when an H100 would do the work of this process; see clock.cpp."""
+
+    def __init__(self):
+        self._runtime = ctypes.PyDLL(os.path.join(os.path.dirname(__file__), "runtime.so"))
+
+    def start(self, product_s=0.0, *, is_hollow=False):
+        """Let work take time from now on. Only a job without faults may call this.
+
+        Args:
+            product_s: the time of each product for its arithmetic. Another call changes it.
+            is_hollow: tensors above 1 MiB need no memory and no work, and count as zeros.
+        """
+        self._runtime.emulator_start_clock(ctypes.c_int64(round(1e9 * product_s)), is_hollow)
+
+    def spend(self, duration_s):
+        """Add time for which something else stops the training, such as another thread."""
+        self._runtime.emulator_spend(ctypes.c_int64(round(1e9 * duration_s)))
+
+    def read(self):
+        """Return the fields of a `Reading` by name. The counts need no `start`."""
+        self._runtime.emulator_read_clock(ctypes.byref(reading := Reading()))
+        return {name: getattr(reading, name) for name, _ in Reading._fields_}
+
+
 def activate():
     """Emulate GPUs in this process if it imports torch."""
     sys.meta_path.insert(0, _TorchFinder())

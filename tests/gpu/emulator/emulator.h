@@ -6,6 +6,7 @@
 #include <atomic>
 #include <cstdint>
 #include <functional>
+#include <optional>
 
 namespace emulator {
 using Work = std::function<void()>;
@@ -40,4 +41,46 @@ cudaError_t enqueue(cudaStream_t stream, Work work);
 // Lets every further call of this process fail, as after a device-side assert.
 void lose_context();
 bool is_context_lost();
+// Returns the graph that gets the work of a stream now, or nullptr.
+cudaGraph_t capture_of(cudaStream_t stream);
+
+// ---------------------------------------------------------------- the clock; see clock.cpp
+
+constexpr size_t MAX_QUEUED = 1024;  // a launch blocks if so much work is waiting
+// The assumed times of a real host: for a launch with its checks and the memory for its result,
+// for a call with an event, and for each tensor in a list.
+constexpr int64_t LAUNCH_NS = 5000, EVENT_NS = 1000, LISTED_NS = 200;
+
+enum Engine { KERNELS, TO_HOST, TO_DEVICE, LINKS };
+struct Cost {
+  Engine engine;
+  size_t num_bytes;  // that are read or written
+  bool is_product = false;  // of matrices, or a convolution
+};
+// A point in a stream. `num_products` had been launched when it was recorded.
+struct Mark {
+  int64_t time_ns, num_products;
+};
+// While this object lives, the work of its thread takes the given time instead of its own.
+struct Untimed {
+  Untimed(int64_t instead_ns = 0);
+  ~Untimed();
+};
+// Returns whether the clock runs, and this thread trains.
+bool is_timed();
+// Returns whether memory of this size is *hollow*: nothing reads or writes it.
+bool is_hollow(size_t num_bytes);
+// Counts a launch, for the host and for the device.
+void charge(cudaStream_t stream, Cost cost);
+void charge(cudaStream_t stream, cudaGraph_t graph);
+// Returns the point behind all work of a stream, or of all streams.
+Mark mark_of(std::optional<cudaStream_t> stream);
+bool has_passed(Mark mark);
+// Count a wait for a mark.
+void hold_stream(cudaStream_t stream, Mark mark);
+void hold_host(Mark mark);
+// Counts a wait of the host for all work of a stream, or of all streams.
+void drain(std::optional<cudaStream_t> stream);
+// Counts a copy as synchronous if its memory is not pinned, or if `drain` follows at once.
+void count_copy(bool is_pinned);
 }  // namespace emulator

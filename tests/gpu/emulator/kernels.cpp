@@ -6,6 +6,7 @@
 // only the real values cause is a device-side assert.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/Context.h>
+#include <ATen/EmptyTensor.h>
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/ops/_log_softmax.h>
 #include <ATen/ops/_softmax.h>
@@ -14,6 +15,7 @@
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/library.h>
 
+#include <map>
 #include <set>
 
 #include "emulator.h"
@@ -142,7 +144,7 @@ Tensor for_kernel(const Tensor& tensor, const OperatorHandle& op, size_t index, 
   return on_host(tensor);
 }
 
-void kernel(const OperatorHandle& op, Stack* stack) {
+void compute(const OperatorHandle& op, Stack* stack) {
   const auto& schema = op.schema();
   Stack arguments = torch::jit::pop(*stack, schema.arguments().size());
   std::vector<Tensor> tensors = tensors_in(arguments);
@@ -212,6 +214,116 @@ void kernel(const OperatorHandle& op, Stack* stack) {
   else finish();
 }
 
+bool is_hollow(const Tensor& tensor) { return emulator::is_hollow(tensor.storage().nbytes()); }
+
+// Returns the results of an operator as meta tensors. They are cached, because Python computes them.
+const Stack& shapes_of(const OperatorHandle& op, Stack values) {
+  thread_local auto& known = *new std::map<std::string, Stack>;
+  std::ostringstream key;
+  key << op.operator_name();
+  for (auto& value : values) {
+    auto tensors = tensors_in({value});
+    for (auto& tensor : tensors) key << tensor.sizes() << tensor.strides() << tensor.dtype();
+    if (tensors.empty() && !value.isDouble()) key << value << ",";
+  }
+  if (auto found = known.find(key.str()); found != known.end()) return found->second;
+  PlainDispatch plain;
+  for (auto& value : values)
+    value = map(value, [](auto& t) -> Tensor {
+      if (t.is_cpu()) return t;
+      return at::detail::empty_strided_meta(t.sizes(), t.strides(), t.scalar_type());
+    });
+  op.callBoxed(&values);
+  return known[key.str()] = values;
+}
+
+// Takes the place of a kernel with a hollow tensor. Its results are zeros, and what it would only
+// update stays as it is.
+void skip(const OperatorHandle& op, Stack* stack) {
+  const auto& schema = op.schema();
+  Stack arguments = torch::jit::pop(*stack, schema.arguments().size());
+  if (schema.name() == "aten::equal") return stack->push_back(true);
+  auto stream = c10::cuda::getCurrentCUDAStream();
+  auto zeroed = [&](const Tensor& tensor) {
+    if (is_hollow(tensor)) return tensor;
+    auto work = [target = on_host(tensor)] { PlainDispatch(), target.zero_(); };
+    if (emulator::is_idle(stream)) work();
+    else emulator::enqueue(stream, work);
+    return tensor;
+  };
+  for (size_t i = 0; i < schema.returns().size(); i++) {
+    auto* alias = schema.returns()[i].alias_info();
+    auto same = std::ranges::find_if(schema.arguments(), [&](auto& argument) {
+      return alias && argument.alias_info() && *argument.alias_info() == *alias;
+    });
+    stack->push_back(alias ? arguments[same - schema.arguments().begin()]
+                           : map(shapes_of(op, arguments)[i], [&](auto& result) {
+      return zeroed(at::empty_like(result, result.options().device(stream.device())));
+    }));
+    if (!alias || !(same->is_out() || schema.name() == "aten::copy_")) continue;
+    Tensor out = stack->back().toTensor();
+    zeroed(out.numel() ? out : out.resize_(shapes_of(op, arguments)[i].toTensor().sizes()));
+  }
+}
+
+size_t bytes_in(const IValue& value) {
+  size_t sum = 0;
+  for (auto& tensor : tensors_in({value}))
+    if (tensor.is_cuda()) sum += std::min(tensor.nbytes(), tensor.storage().nbytes());
+  return sum;
+}
+
+// Returns how many kernels a real GPU needs. One takes about 100 tensors of a list. The operators
+// "_foreach_" take them one by one, unless they are dense and have the same type.
+size_t num_launches(const std::string& name, const std::vector<Tensor>& list) {
+  bool is_slow = name.starts_with("aten::_foreach_") && std::ranges::any_of(list, [&](auto& t) {
+    return t.dtype() != list[0].dtype() || !t.is_non_overlapping_and_dense();
+  });
+  return is_slow ? list.size() : 1 + list.size() / 100;
+}
+
+// Runs an operator, and tells the clock how many bytes it reads and writes.
+void charged(const OperatorHandle& op, Stack* stack, void run(const OperatorHandle&, Stack*)) {
+  thread_local bool is_nested;
+  if (is_nested) return run(op, stack);
+  static const auto& products = *new std::set<std::string>{
+      "aten::mm", "aten::addmm", "aten::bmm", "aten::_slow_conv2d_forward",
+      "aten::_slow_conv2d_backward"};
+  const auto& schema = op.schema();
+  const std::string& name = schema.name();
+  size_t first = stack->size() - schema.arguments().size(), num_listed = 0, num_bytes = 0, count = 1;
+  for (size_t i = first; i < stack->size(); i++)
+    if ((*stack)[i].isTensorList()) num_listed += (*stack)[i].toListRef().size();
+  emulator::Untimed untimed(num_listed * emulator::LISTED_NS);
+  if (emulator::is_timed()) {
+    if (num_listed) count = num_launches(name, tensors_in({(*stack)[first]}));
+    for (size_t i = first; auto& argument : schema.arguments()) {
+      bool is_updated = is_written(argument) && !argument.is_out() && !name.ends_with("copy_");
+      num_bytes += (1 + is_updated) * bytes_in((*stack)[i++]);
+    }
+  }
+  struct Nesting {
+    ~Nesting() { is_nested = false; }
+  } nesting;
+  is_nested = true;
+  run(op, stack);
+  if (emulator::is_timed())
+    for (size_t i = first; auto& result : schema.returns())
+      num_bytes += !result.alias_info() * bytes_in((*stack)[i++]);
+  for (size_t i = 0; i < count; i++)
+    emulator::charge(c10::cuda::getCurrentCUDAStream(),
+                     {emulator::KERNELS, num_bytes / count, products.contains(name)});
+}
+
+void kernel(const OperatorHandle& op, Stack* stack) {
+  charged(op, stack, [](auto& op, auto* stack) {
+    auto arguments = torch::jit::last(*stack, op.schema().arguments().size());
+    bool skips = emulator::is_hollow(-1) && std::ranges::any_of(tensors_in(arguments.vec()), is_hollow);
+    if (skips && needs_values(op, arguments.vec())) c10::cuda::getCurrentCUDAStream().synchronize();
+    (skips ? skip : compute)(op, stack);
+  });
+}
+
 // Between the host and a device, torch's own code makes the copy, with cudaMemcpyAsync.
 void copy(const OperatorHandle& op, Stack* stack) {
   auto arguments = torch::jit::last(*stack, 3);
@@ -223,7 +335,9 @@ void copy(const OperatorHandle& op, Stack* stack) {
 
 // The CPU kernel of an operator on lists is a loop over ordinary operators, which return to us.
 void loop(const OperatorHandle& op, Stack* stack) {
-  op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), stack);
+  charged(op, stack, [](auto& op, auto* stack) {
+    op.redispatchBoxed(c10::DispatchKeySet(DispatchKey::CPU), stack);
+  });
 }
 
 // The CPU kernel would draw from the generator of the CPU.

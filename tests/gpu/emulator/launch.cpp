@@ -41,9 +41,13 @@ int cuModuleGetFunction(void** function, void*, const char* name) {
 int cuLaunchKernel(void* function, unsigned num_blocks, unsigned, unsigned, unsigned num_lanes,
                    unsigned, unsigned, unsigned, cudaStream_t stream, void** arguments, void**) {
   if (function != add_up || !num_blocks || num_lanes != 32) return cudaErrorInvalidValue;
+  Untimed untimed;
   auto tasks = *(const Task**)arguments[0];
   auto num_tasks = *(Word*)arguments[1];
   auto result = *(Word**)arguments[2];
+  // Each block counts as a full one, also that of a small tensor.
+  charge(stream, {KERNELS, size_t(num_blocks) * (ROWS + 1) * WIDTH * sizeof(Word)});
+  if (is_hollow(-1) && num_blocks > 3) return 0;  // only the kernel's own test is smaller
   Work work = [=] {
     Lane lane;
     running = &lane;

@@ -137,11 +137,13 @@ ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, size_t num_bytes, Work
     return held_back.push_back(std::bind(launch, comm, stream, num_bytes, work)), ncclSuccess;
   cudaStreamCaptureStatus is_captured{};  // a replay has only the order of its stream
   cudaStreamIsCapturing(stream, &is_captured);
+  Untimed untimed(LAUNCH_NS);
+  charge(stream, {LINKS, num_bytes});
   uint64_t turn = is_captured ? 0 : comm->num_launched++;
   usage->nccl_bytes += num_bytes;
   cudaError_t error = enqueue(stream, [=] {
     wait_for_turn(comm, turn);
-    if (!comm->is_destroyed) work();
+    if (!comm->is_destroyed && !is_hollow(num_bytes)) work();
     if (!is_captured) comm->num_done++;
   });
   return error ? ncclUnhandledCudaError : ncclSuccess;

@@ -37,10 +37,10 @@ struct CUevent_st {
   // The time at which the stream has reached the newest record. It is zero until then.
   std::shared_ptr<std::atomic<Clock::time_point>> time;
   CUgraph_st* capture = nullptr;
+  Mark mark{};
 };
 
 namespace {
-constexpr size_t MAX_QUEUED = 1024;  // a launch blocks if so much work is waiting
 constexpr int PRIVATE_MEMORY = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
 constexpr int PINNED = -1;
 struct Block {
@@ -181,6 +181,8 @@ cudaError_t wait_for_stream(CUstream_st& stream) {
 }
 
 cudaError_t wait_for_device(int device) {
+  Untimed untimed(EVENT_NS);
+  drain(std::nullopt);
   Lock lock(mutex);
   std::vector<CUstream_st*> all = streams;
   lock.unlock();
@@ -198,6 +200,7 @@ bool is_reached(const CUevent_st& event) {
 Usage* emulator::usage;
 int emulator::current_gpu() { return visible_gpus[current_device]; }
 bool emulator::is_context_lost() { return sticky_error; }
+cudaGraph_t emulator::capture_of(cudaStream_t stream) { return stream_of(stream).capture; }
 
 long emulator::setting(const char* name, long otherwise) {
   return getenv(name) ? atol(getenv(name)) : otherwise;
@@ -293,7 +296,8 @@ cudaError_t cudaMalloc(void** pointer, size_t num_bytes) {
   *pointer = (void*)std::exchange(next, next + num_bytes + (2 << 20));
   mprotect(bytes_of(*pointer), num_bytes, PROT_READ | PROT_WRITE);
   madvise(bytes_of(*pointer), num_bytes, MADV_DONTFORK);
-  memset(bytes_of(*pointer), 0x7f, num_bytes);  // nobody may rely on zeros in new memory
+  // Nobody may rely on zeros in new memory.
+  if (!is_hollow(num_bytes)) memset(bytes_of(*pointer), 0x7f, num_bytes);
   return cudaSuccess;
 }
 // This call waits for the device, so it hangs behind a collective that hangs.
@@ -346,6 +350,12 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t num_bytes, cudaMe
   NEEDS_CONTEXT;
   if (!is_on_device(from)) usage->to_device_bytes += num_bytes;
   if (!is_on_device(to)) usage->to_host_bytes += num_bytes;
+  Untimed untimed;
+  Engine engine = !is_on_device(to) ? TO_HOST : !is_on_device(from) ? TO_DEVICE : KERNELS;
+  charge(stream, {engine, engine == KERNELS ? 2 * num_bytes : num_bytes});
+  if (engine != KERNELS) count_copy(block_of(from) && block_of(to));
+  if (!block_of(to)) drain(stream);
+  if (is_hollow(num_bytes)) return cudaSuccess;
   if (!block_of(from) && !is_idle(stream)) {
     std::string staged((const char*)from, num_bytes);
     return enqueue(stream, [=] { staged.copy(bytes_of(to), num_bytes); });
@@ -364,6 +374,8 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
 }
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   NEEDS_CONTEXT;
+  Untimed untimed(EVENT_NS);
+  drain(stream);
   usage->num_syncs++;
   return wait_for_stream(stream_of(stream));
 }
@@ -374,6 +386,8 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void*
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
   NEEDS_CONTEXT;
   auto& stream = stream_of(handle);
+  Untimed untimed(EVENT_NS);
+  if (is_timed()) return has_passed(mark_of(handle)) ? wait_for_stream(stream) : cudaErrorNotReady;
   return stream.num_done == stream.num_queued ? cudaSuccess : cudaErrorNotReady;
 }
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) {
@@ -387,7 +401,8 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 }
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
   NEEDS_CONTEXT;
-  *event = {nullptr, stream_of(stream).capture};
+  Untimed untimed(EVENT_NS);
+  *event = {nullptr, stream_of(stream).capture, mark_of(stream)};
   if (event->capture) return cudaSuccess;
   event->time = std::make_shared<std::atomic<Clock::time_point>>();
   return run(stream, [time = event->time] { *time = Clock::now(); });
@@ -397,10 +412,17 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 }
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   if (cudaError_t error = status()) return error;
+  Untimed untimed(EVENT_NS);
+  if (is_timed()) {  // the clock decides, and the emulator catches up with it
+    if (!has_passed(event->mark)) return cudaErrorNotReady;
+    wait_until([record = *event] { return is_reached(record); });
+  }
   return is_reached(*event) ? cudaSuccess : cudaErrorNotReady;
 }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   NEEDS_CONTEXT;
+  Untimed untimed(EVENT_NS);
+  hold_host(event->mark);
   usage->num_syncs++;
   return wait_until([record = *event] { return is_reached(record); });
 }
@@ -409,11 +431,14 @@ cudaError_t cudaEventElapsedTime(float* time_ms, cudaEvent_t start, cudaEvent_t 
   if (!start->time || !end->time) return result(cudaErrorInvalidResourceHandle);
   if (!is_reached(*start) || !is_reached(*end)) return result(cudaErrorNotReady);
   *time_ms = (end->time->load() - start->time->load()).count() / 1e6;
+  if (is_timed()) *time_ms = (end->mark.time_ns - start->mark.time_ns) / 1e6;
   return cudaSuccess;
 }
 cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned) {
   NEEDS_CONTEXT;
   if (event->capture) stream_of(stream).capture = event->capture;  // the stream joins the capture
+  Untimed untimed(EVENT_NS);
+  hold_stream(stream, event->mark);
   if (is_reached(*event)) return cudaSuccess;
   return enqueue(stream, [record = *event] { wait_until([&] { return is_reached(record); }); });
 }
@@ -452,6 +477,8 @@ cudaError_t cudaGraphInstantiateWithFlags(cudaGraphExec_t* executable, cudaGraph
 }
 cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
   NEEDS_CONTEXT;
+  Untimed untimed;
+  charge(stream, (cudaGraph_t)executable);
   for (const Work& work : *(cudaGraph_t)executable) run(stream, work);
   return cudaSuccess;
 }
@@ -484,13 +511,14 @@ int cuCtxSynchronize() { return cudaDeviceSynchronize(); }
 // The event is reached when each stream of the device has done the work that it has now.
 int cuCtxRecordEvent(void*, cudaEvent_t event) {
   NEEDS_CONTEXT;
+  Untimed untimed(LAUNCH_NS);
   std::vector<CUstream_st*> busy;
   for (Lock lock(mutex); auto* stream : streams) {
     if (stream->device != current_device) continue;
     if (stream->capture) return cudaErrorStreamCaptureUnsupported;
     if (stream->num_done != stream->num_queued) busy.push_back(stream);
   }
-  *event = {std::make_shared<std::atomic<Clock::time_point>>()};
+  *event = {std::make_shared<std::atomic<Clock::time_point>>(), nullptr, mark_of(std::nullopt)};
   Work arrive = [time = event->time, left = std::make_shared<std::atomic<int>>(busy.size() + 1)] {
     if (--*left == 0) *time = Clock::now();
   };
