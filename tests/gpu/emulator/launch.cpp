@@ -34,6 +34,8 @@ T& at(const T* pointer) {
 #include "../../../resilient/state/sums.cu"
 
 extern "C" {
+// NVRTC asks for the cache of the driver, and can do without it.
+int cuGetExportTable(void** table, const void*) { return *table = nullptr, cudaErrorNotSupported; }
 int cuModuleLoadData(void**, const void* image) { return memcmp(image, "\177ELF", 4) != 0; }
 int cuModuleGetFunction(void** function, void*, const char* name) {
   return *function = (void*)add_up, strcmp(name, "add_up") != 0;
