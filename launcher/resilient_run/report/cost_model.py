@@ -31,7 +31,7 @@ MONTH_S = 30 * 86400
 
 VOTE_S = 0.0002
 """The time that the vote adds to a step."""
-NUM_CHECKSUM_PASSES, DEVICE_BYTES_PER_S = 2, 3e12
+NUM_CHECKSUM_PASSES, DEVICE_BYTES_PER_S = 1, 3e12
 """How often a GPU reads its state in each step, and how fast. An H100 has a peak of 3.35 TB/s."""
 COPY_IDLE_S = 0.05
 """The time for which a GPU is idle while the host begins a memory checkpoint."""

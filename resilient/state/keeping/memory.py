@@ -15,7 +15,7 @@ from resilient.state.committed import CommittedState
 from resilient.state.gather import gather
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import FIRST_STEPS, LiveState
-from resilient.state.keeping.poison import PoisonCheck
+from resilient.state.keeping.poison import CopyCheck, PoisonCheck
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.places.part_files import estimate_bytes
@@ -154,19 +154,26 @@ class MemorySaver:
         # another step could displace the copy of that step.
         if begins and committed.step % (self._context.verify_every or 1) == 0:
             self._agreed_step = committed.step
+            gate = None
+            if self._live.is_provisional and checkpoints.can_write:
+                # The device still works, so queuing a kernel for each tensor costs nothing now.
+                gate = self._poison.of_copy(self._live.part_of(committed.snapshot))
             self._context.settle()  # a wait for the device takes processor time, but is no cost
             began_s = time.thread_time()
-            self.copy(committed.step)
+            self.copy(committed.step, gate=gate)
             checkpoints.training_thread_s = time.thread_time() - began_s
         return begins
 
-    def copy(self, step: int, request: DiskRequest | None = None) -> bool:
+    def copy(
+        self, step: int, request: DiskRequest | None = None, *, gate: CopyCheck | None = None
+    ) -> bool:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
         Only one rank of each node writes a shard. Every rank keeps its own small state.
 
         Args:
             request: have the writer process write the copy to disk.
+            gate: the scan of this step, if it has begun already.
 
         Returns:
             Whether this rank has begun a copy.
@@ -186,7 +193,8 @@ class MemorySaver:
         # copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
         label = live.label_of(live.snapshot(step), "memory")
-        gate = self._poison.of_copy(part := live.part_to_store(step))
+        part = live.part_to_store(step)
+        gate = gate or self._poison.of_copy(part)
         watch = live.committed.watch
         has_begun = checkpoints.begin(label, part, request, watch=watch, is_kept=is_kept, gate=gate)
         self._wait_if_written_early(step)
