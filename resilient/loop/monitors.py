@@ -129,6 +129,7 @@ class Monitors:
         stop during an evaluation would lose all steps since the newest checkpoint.
         """
         protected, step = self._protected, self._context.step
+        self._steps.settle()
         self._compare_digests()
         protected.memory.checkpoint_if_ready()
         has_copy = protected.memory.is_on or protected.live.keeps_copy
@@ -188,7 +189,6 @@ class Monitors:
             self._compare_digests()
 
     def _compare_digests(self) -> None:
-        self._steps.settle()
         if self._context.step > self._compared_step and self._protected.replicas.digests_differ():
             self._compare_ranks()
 

@@ -124,6 +124,7 @@ class Replicas:
         live = self._live
         if live.placement.sharding_id or not live.takes_digests:
             return False
+        self._context.settle()
         own = live.rank_state.digests[-1].value if live.rank_state.digests else 0
         highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
         return highest > ~inverted_lowest

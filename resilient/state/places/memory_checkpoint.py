@@ -398,7 +398,9 @@ class MemoryCheckpoints:
 
     def note_step(self, step: int) -> None:
         """Note that a step begins, and whether the measured copy of this rank is over."""
-        self._pace.add(step, time.monotonic())
+        # In one of the first steps, the host gains its lead. That step looks far too short.
+        if step >= self._first_step + MIN_INTERVAL:
+            self._pace.add(step, time.monotonic())
         began = self._measured_step
         if began is None or self._num_own_steps or step <= began:
             return
