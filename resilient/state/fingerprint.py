@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import ctypes
 import io
+from collections import deque
+from collections.abc import Iterator, Sequence
+from itertools import repeat
 from typing import Any
 
 import numpy
@@ -26,6 +29,10 @@ NUM_SAMPLES = 1024
 """The number of elements in the sample of a large tensor, approximately."""
 
 _FEW_ROWS = 64
+_READ_ONLY = 0x100
+_view_at = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)(
+    ("PyMemoryView_FromMemory", ctypes.pythonapi)
+)
 
 
 def checksums_of(tensors: Tensors) -> dict[str, int]:
@@ -70,6 +77,18 @@ def hash_of(data: Any) -> bytes:
     state = xxhash.xxh3_128()
     state.update(_memory_of(data) if isinstance(data, Tensor) else data)  # this releases the GIL
     return state.digest()
+
+
+def views_at(addresses: Sequence[int], sizes: Sequence[int]) -> Iterator[memoryview]:
+    """Return views of some ranges of host memory, which the caller must keep alive."""
+    return map(_view_at, addresses, sizes, repeat(_READ_ONLY))
+
+
+def hashes_at(addresses: Sequence[int], sizes: Sequence[int]) -> bytes:
+    """Return `hash_of` each of these ranges of host memory in a row, without a loop in Python."""
+    states = list(map(xxhash.xxh3_128, repeat(b"", len(sizes))))
+    deque(map(xxhash.xxh3_128.update, states, views_at(addresses, sizes)), 0)
+    return b"".join(map(xxhash.xxh3_128.digest, states))
 
 
 def is_in_host_memory(tensor: Tensor) -> bool:

@@ -7,22 +7,48 @@ device, and keeps a checksum there. It waits for the device only when somebody a
 
 The checksum of a tensor in host memory is a hash with 128 bits. That of a tensor on a device, and
 of its copies on the host, consists of sums; see fingerprint.py.
+
+All that follows from the names and the forms of the tensors is worked out once, in a *reading
+plan*. A usual watch only collects the forms and the addresses, for which no Python code runs.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple
+from itertools import repeat
+from operator import attrgetter, mod
+from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor
 
-from resilient.state.fingerprint import WIDTH, hash_of, is_in_host_memory, sums_of
+from resilient.state.fingerprint import WIDTH, hash_of, hashes_at, is_in_host_memory, sums_of
 from resilient.state.snapshot import ToHost, local_of
+from resilient.state.sums import SumTasks, kernel_of, sums_bytes
+from resilient.torch_private.interception import unobserved
+from resilient.torch_private.tensors import local_tensors
 
-_MIN_SHARED_BYTES, _MAX_THREADS = 256 << 20, 4
+_MIN_SHARED_BYTES, _MAX_THREADS = 64 << 20, 4
+_HASH_BYTES, _MAX_PLANS = 16, 32
+_HOST = torch.device("cpu")
+_FORM: tuple[Callable[[Tensor], Any], ...] = (
+    *(type, attrgetter("dtype"), attrgetter("device")),
+    *(Tensor.size, Tensor.stride, Tensor.is_conj, Tensor.is_neg),
+)
+
+
+def forms_of(tensors: Sequence[Tensor]) -> tuple[tuple[Any, ...], ...]:
+    """Return all that says how the bytes at the addresses of these local tensors are read."""
+    sizes = map(torch.UntypedStorage.nbytes, map(Tensor.untyped_storage, tensors))
+    return tuple(sizes), *[tuple(map(read, tensors)) for read in _FORM]
+
+
+def addresses_of(tensors: Iterable[Tensor]) -> list[int]:
+    """Return the address of each local tensor. Unlike `data_ptr`, this leaves the marks."""
+    return list(map(Tensor.const_data_ptr, tensors))  # type: ignore[attr-defined]
 
 
 class _WatchedTensor(NamedTuple):
@@ -42,6 +68,73 @@ class _WatchedTensor(NamedTuple):
     end: int
 
 
+class _ReadingPlan:
+    """Says how to read any tensors with certain names and forms. It has no tensor and no address.
+
+    Dense tensors are read at their addresses, all at once. Torch reads the others one by one.
+    """
+
+    def __init__(self, tensors: Mapping[str, Tensor], like: _ReadingPlan | None) -> None:
+        self.places: dict[str, _WatchedTensor] = {}
+        self._sizes: dict[torch.device, int] = {}
+        self._singles: list[tuple[int, _WatchedTensor]] = []
+        dense: dict[torch.device, list[tuple[int, int, int]]] = {}
+        for name, index in sorted(zip(tensors, range(len(tensors)), strict=True)):
+            local = local_of(tensors[name])
+            order, is_hashed = _way_of(local) if like is None else like.places[name][2:4]
+            device = _HOST if is_hashed else local.device
+            start = end = self._sizes.get(device, 0)
+            if local.numel() and local.untyped_storage().nbytes():  # a script may free the memory
+                end += _HASH_BYTES if is_hashed else sums_bytes(local.nbytes)
+            place = _WatchedTensor(local.dtype, local.shape, order, is_hashed, device, start, end)
+            self.places[name], self._sizes[device] = place, end + -end % 8
+            if end > start and _is_read_at_address(local, place):
+                dense.setdefault(device, []).append((index, local.nbytes, start))
+            elif end > start:
+                self._singles.append((index, place))
+        self._hashed = numpy.array(dense.pop(_HOST, []), numpy.int64).reshape(-1, 3).T
+        self._summed: list[tuple[torch.device, Sequence[int], SumTasks]] = []
+        for device, rows in dense.items():
+            (indices, sizes, starts), kernel = zip(*rows, strict=True), kernel_of(device)
+            assert kernel is not None
+            self._summed.append((device, indices, SumTasks(kernel, sizes, starts)))
+
+    def read(
+        self, tensors: Sequence[Tensor], addresses: Sequence[int], num_threads: int
+    ) -> dict[torch.device, Tensor]:
+        """Return the bytes of all checksums of each device, in new memory."""
+        found = {
+            device: torch.zeros(size, dtype=torch.uint8, device=device)
+            for device, size in self._sizes.items()
+        }
+        for device, indices, tasks in self._summed:
+            tasks.launch(list(map(addresses.__getitem__, indices)), found[device])
+        for index, place in self._singles:
+            pieces = _checksum_of(tensors[index].detach(), place.order, place.is_hashed)
+            torch.cat(pieces, out=found[place.device][place.start : place.end])
+        if self._hashed.size:
+            self._hash(addresses, found[_HOST].numpy(), num_threads)
+        return found
+
+    def _hash(self, addresses: Sequence[int], result: Any, num_threads: int) -> None:
+        def hash_some(columns: Any) -> None:
+            indices, sizes, starts = columns
+            hashes = hashes_at(list(map(addresses.__getitem__, indices.tolist())), sizes.tolist())
+            positions = starts[:, None] + numpy.arange(_HASH_BYTES)
+            result[positions.ravel()] = numpy.frombuffer(hashes, numpy.uint8)
+
+        ends = self._hashed[1].cumsum()
+        if num_threads == 1 or ends[-1] < _MIN_SHARED_BYTES:
+            hash_some(self._hashed)
+            return
+        cuts = ends.searchsorted(ends[-1] * numpy.arange(1, num_threads) // num_threads, "right")
+        with ThreadPoolExecutor(num_threads) as pool:
+            list(pool.map(hash_some, numpy.split(self._hashed, cuts, axis=1)))
+
+
+_plans: dict[object, _ReadingPlan] = {}
+
+
 class WriteWatch:
     """The checksums of some tensors at one moment. It keeps no tensor alive.
 
@@ -50,11 +143,13 @@ class WriteWatch:
 
     Attributes:
         on_devices: the bytes of all checksums of each device, on this device; see `place_of`.
+        plan: watches with the same plan have their checksums in the same places.
 
     Args:
         tensors: by name. Of a DTensor, the part on this rank is watched.
         like: read each tensor in the same way as this watch has done.
         may_use_cores: hash a large state in several threads, because other ranks wait for it.
+            Otherwise a first reading has as many threads as torch.
     """
 
     def __init__(
@@ -64,22 +159,19 @@ class WriteWatch:
         *,
         may_use_cores: bool = False,
     ) -> None:
-        self._places: dict[str, _WatchedTensor] = {}
-        pieces: dict[torch.device, list[Tensor]] = {}
-        ends: dict[torch.device, int] = {}
-        parts = {name: local_of(tensors[name]) for name in sorted(tensors)}
-        ways = {k: _way_of(parts[k]) if like is None else like._places[k][2:4] for k in parts}
-        hashes = _hash_in_threads(parts, ways) if may_use_cores else {}
-        for name, local in parts.items():
-            checksum = hashes.get(name) or _checksum_of(local, *ways[name])
-            device = checksum[0].device
-            pieces.setdefault(device, []).extend(checksum)
-            start = ends.get(device, 0)
-            end = ends[device] = start + sum(map(Tensor.numel, checksum))
-            self._places[name] = _WatchedTensor(
-                local.dtype, local.shape, *ways[name], device, start, end
-            )
-        self.on_devices = {device: torch.cat(some) for device, some in pieces.items()}
+        num_threads = 1 if like else torch.get_num_threads()
+        num_threads = len(os.sched_getaffinity(0)) if may_use_cores else num_threads
+        with unobserved():
+            parts, model = local_tensors(tensors.values()), like.plan if like else None
+            addresses = addresses_of(parts)
+            key = model, tuple(tensors), forms_of(parts), bytes(map(mod, addresses, repeat(8)))
+            if (plan := _plans.get(key)) is None:
+                if len(_plans) >= _MAX_PLANS:
+                    _plans.clear()
+                plan = _plans[key] = _ReadingPlan(tensors, model)
+            self.on_devices = plan.read(parts, addresses, min(num_threads, _MAX_THREADS))
+        self.plan: _ReadingPlan = plan
+        self._places = plan.places
         self._sums = dict(self.on_devices)
         self._to_host = ToHost()
 
@@ -140,11 +232,8 @@ class WriteWatch:
 
     def digests(self) -> list[Tensor]:
         """Return some bytes on each device, which replicas have in common. This does not wait."""
-        return [torch.cat(_checksum_of(sums, *_way_of(sums))) for sums in self.on_devices.values()]
-
-    def digest(self) -> bytes:
-        """Return all bytes of `digests`. This waits for the devices."""
-        return b"".join(piece.cpu().numpy().tobytes() for piece in self.digests())
+        pairs = self.on_devices.items()
+        return [WriteWatch({"": sums}).on_devices[device] for device, sums in pairs]
 
 
 def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:
@@ -153,21 +242,18 @@ def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:
     return tuple(sorted(dims, key=tensor.stride, reverse=True)), is_in_host_memory(tensor)
 
 
-def _hash_in_threads(
-    tensors: Mapping[str, Tensor], ways: Mapping[str, tuple[tuple[int, ...], bool]]
-) -> dict[str, tuple[Tensor, ...]]:
-    """Return the checksums of the large tensors in host memory, or nothing if there are few."""
-    names = [k for k, t in tensors.items() if t.is_cpu and ways[k][1] and t.nbytes >= 1 << 20]
-    if sum(tensors[name].nbytes for name in names) < _MIN_SHARED_BYTES:
-        return {}
-    with ThreadPoolExecutor(min(_MAX_THREADS, len(os.sched_getaffinity(0)))) as pool:
-        return dict(pool.map(lambda k: (k, _checksum_of(tensors[k], *ways[k])), names))
+def _is_read_at_address(tensor: Tensor, place: _WatchedTensor) -> bool:
+    ordered = tensor.permute(place.order) if place.order else tensor
+    is_plain = type(tensor) is Tensor and not (tensor.is_conj() or tensor.is_neg())
+    if not (is_plain and ordered.is_contiguous()):
+        return False
+    if place.is_hashed:
+        return tensor.is_cpu
+    return addresses_of([tensor])[0] % 8 == 0 and kernel_of(tensor.device) is not None
 
 
 def _checksum_of(tensor: Tensor, order: tuple[int, ...], is_hashed: bool) -> tuple[Tensor, ...]:
     """Return the pieces of a checksum, as tensors of bytes. Sums stay on their device."""
-    if not tensor.numel() or not tensor.untyped_storage().nbytes():  # a script may free the memory
-        return (tensor.new_empty(0, dtype=torch.uint8),)
     dense = (tensor.permute(order) if order else tensor).contiguous()
     if dense.is_conj() or dense.is_neg():
         dense = dense.resolve_conj().resolve_neg()
@@ -177,8 +263,6 @@ def _checksum_of(tensor: Tensor, order: tuple[int, ...], is_hashed: bool) -> tup
     if len(data) < 2 * 8 * WIDTH:
         return (data,)
     words, rest = data.split_with_sizes((len(data) - len(data) % 8, len(data) % 8))
-    if is_copied := words.storage_offset() % 8:  # torch cannot read words there
+    if words.storage_offset() % 8:  # torch cannot read words there
         words = words.clone()
-    pieces = *(sums.view(torch.uint8) for sums in sums_of(words.view(torch.int64))), rest
-    # A view would keep a temporary copy of the whole tensor alive.
-    return pieces if dense is tensor and not is_copied else (torch.cat(pieces),)
+    return *(sums.view(torch.uint8) for sums in sums_of(words.view(torch.int64))), rest

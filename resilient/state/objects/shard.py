@@ -177,7 +177,8 @@ def _complete_derived(objects: Mapping[str, Any]) -> dict[str, list[Tensor]]:
 def _checksums_of(params: list[Tensor]) -> Tensor:
     """Return one number for each parameter. It is 0 while the framework has freed its memory."""
     numbers = torch.zeros(len(params), dtype=torch.int64, device=params[0].device)
-    for index, param in enumerate(params):
-        for data in WriteWatch({"": param}).on_devices.values() if param.numel() else ():
-            numbers[index] = data.cumsum(0).cumsum_(0).sum() + len(data)
+    watch = WriteWatch({str(index): param for index, param in enumerate(params)})
+    for name, place in watch.plan.places.items():
+        if len(data := watch.on_devices[place.device][place.start : place.end]):
+            numbers[int(name)] = data.cumsum(0).cumsum_(0).sum() + len(data)
     return numbers

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import sys
 
 import pytest
 import torch
@@ -29,8 +30,25 @@ FORMS = {
 }
 
 
+def num_lines_in(function, *arguments) -> int:
+    """Return how many lines of Python a call runs."""
+    events, before = [], sys.gettrace()
+
+    def trace(frame, event, _):
+        events.append(event)
+        return trace
+
+    sys.settrace(trace)
+    try:
+        function(*arguments)
+    finally:
+        sys.settrace(before)
+    return events.count("line")
+
+
 @pytest.fixture(autouse=True, params=["hash", "sums"])
 def each_kind_of_checksum(request, monkeypatch):
+    monkeypatch.setattr("resilient.state.watch._plans", {})
     if request.param == "sums":  # as on a device
         monkeypatch.setattr("resilient.state.watch.is_in_host_memory", lambda tensor: False)
 
@@ -94,3 +112,11 @@ def test_several_threads_find_the_same(monkeypatch):
     watch = WriteWatch(tensors)
     tensors["b"][5, 7] = 2
     assert watch.written(tensors, may_use_cores=True) == {"b"}
+
+
+def test_a_plan_follows_new_memory_and_new_strides():
+    tensors = {"x": (tensor := torch.rand(100, 100))}
+    watch, old = WriteWatch(tensors), tensor.data
+    for data, is_written in (old, False), (old + 1, True), (old.clone(), False), (old.T, True):
+        tensor.data = data
+        assert bool(watch.written(tensors)) == is_written
