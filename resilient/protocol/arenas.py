@@ -8,6 +8,10 @@ releases when no thread of this process can write any more. An arena without an 
 if it has a seal. The agent reports it like a memory checkpoint, and state/places/arena.py takes it
 over.
 
+The host runs ahead of its GPU. So a seal on a GPU counts only after the GPU has written its ticket
+into the file. Until then, the seal before it counts, if the owner has kept that one. A reader sees
+only the seal that counts.
+
 A block on a GPU has a position in its arena, too, but leaves a hole in the file. The *keeper* in
 the agent holds the file descriptor of each of its pages under the position of this page.
 """
@@ -22,6 +26,7 @@ import struct
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import compress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
@@ -49,6 +54,8 @@ class ArenaRecord(NamedTuple):
         description_bytes, description_crc: of the description at the start of the arena.
         gpu: the local rank whose GPU has blocks of the arena, or -1.
         step, generation, shard, num_shards, sharding_id, num_sections: see `StateCopy`.
+        side: 0 or 1. Each side has room for a description and for a ticket.
+        ticket: the number that the GPU must have written. 0: the seal needs no ticket.
     """
 
     is_sealed: bool = False
@@ -62,6 +69,8 @@ class ArenaRecord(NamedTuple):
     num_shards: int = 0
     sharding_id: int = 0
     num_sections: int = 0
+    side: int = 0
+    ticket: int = 0
 
     @property
     def label(self) -> StateCopy:
@@ -69,7 +78,10 @@ class ArenaRecord(NamedTuple):
         return StateCopy(self.step, "arena", self.generation, *shard, self.num_sections)
 
 
-_RECORD = struct.Struct(f"{len(ArenaRecord._fields)}q40x")  # no record crosses a page
+_RECORD = struct.Struct(f"{len(ArenaRecord._fields)}q24x")
+_PAIR_BYTES = 2 * _RECORD.size  # the newest record and the one before; no pair crosses a page
+TICKETS = range(MAX_ARENAS * _PAIR_BYTES, MAX_ARENAS * (_PAIR_BYTES + 16))
+"""The positions of the tickets, which are one word for each side of each arena."""
 
 
 def start_of(index: int) -> int:
@@ -99,21 +111,34 @@ class NodeArenas:
 
     def records(self) -> dict[int, ArenaRecord]:
         """Return the records of the arenas that are not empty, by index."""
-        data = os.pread(self.fd, MAX_ARENAS * _RECORD.size, 0)
-        records = enumerate(map(ArenaRecord._make, _RECORD.iter_unpack(data)))
-        return {index: record for index, record in records if record.pid}
+        data = os.pread(self.fd, TICKETS.stop, 0).ljust(TICKETS.stop, b"\0")
+        words, tickets = memoryview(data).cast("q"), memoryview(data)[TICKETS.start :].cast("q")
+        found = {}
+        for index in compress(range(MAX_ARENAS), words[1 :: _PAIR_BYTES // 8]):  # those with a pid
+            pair = data[index * _PAIR_BYTES : (index + 1) * _PAIR_BYTES]
+            newest, before = map(ArenaRecord._make, _RECORD.iter_unpack(pair))
+            found[index] = newest._replace(is_sealed=False)
+            for record in (before, newest) if newest.is_sealed else ():
+                if record.is_sealed and record.ticket in (0, tickets[2 * index + record.side]):
+                    found[index] = record._replace(pid=newest.pid)
+        return found
 
-    def write(self, index: int, record: ArenaRecord) -> None:
-        """Replace a record. A signal cannot leave half of it."""
-        os.pwrite(self.fd, _RECORD.pack(*record), index * _RECORD.size)
+    def write(self, index: int, record: ArenaRecord, before: ArenaRecord | None = None) -> None:
+        """Replace a record. A signal cannot leave half of it.
+
+        Args:
+            before: counts instead, for as long as the ticket of the new record is missing.
+        """
+        data = _RECORD.pack(*record) + _RECORD.pack(*(before or ArenaRecord()))
+        os.pwrite(self.fd, data, index * _PAIR_BYTES)
 
     def unseal(self, index: int) -> None:
-        """Remove a seal. Any process may do this."""
-        os.pwrite(self.fd, bytes(8), index * _RECORD.size)
+        """Remove the seals of an arena. Any process may do this."""
+        os.pwrite(self.fd, bytes(8), index * _PAIR_BYTES)
 
     def note_reader(self, index: int) -> None:
         """Let `distrust` find an orphan that this process reads. A bad page kills each reader."""
-        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _RECORD.size + 8)
+        os.pwrite(self.fd, struct.pack("q", os.getpid()), index * _PAIR_BYTES + 8)
 
     def distrust(self, is_doubtful: Callable[[ArenaRecord], bool]) -> None:
         """Let no later process use some arenas."""
@@ -124,7 +149,7 @@ class NodeArenas:
     def claim(self, index: int, record: ArenaRecord | None) -> bool:
         """Become the owner of an arena, if it has none, and still has this record."""
         try:
-            fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, index * _RECORD.size)
+            fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, index * _PAIR_BYTES)
         except (BlockingIOError, PermissionError):
             return False
         self._owned.add(index)
@@ -133,7 +158,7 @@ class NodeArenas:
         return index in self._owned
 
     def disown(self, index: int) -> None:
-        fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, index * _RECORD.size)
+        fcntl.lockf(self.fd, fcntl.LOCK_UN, 1, index * _PAIR_BYTES)
         self._owned.discard(index)
 
     def abandoned(self) -> dict[int, ArenaRecord]:
@@ -147,7 +172,7 @@ class NodeArenas:
         return {index: its for index, its in self.abandoned().items() if its.is_sealed}
 
     def _has_owner(self, index: int) -> bool:
-        wish = _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _RECORD.size, 1, 0)
+        wish = _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _PAIR_BYTES, 1, 0)
         kind, *_ = _LOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, wish))
         return index in self._owned or kind != fcntl.F_UNLCK
 

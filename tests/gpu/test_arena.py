@@ -84,21 +84,38 @@ def test_a_job_continues_without_an_arena_then(launch, whole):
 
 
 @only_emulated
-def test_a_seal_is_void_until_the_gpu_has_reached_it(python):
+def test_a_seal_counts_when_the_gpu_has_reached_it_with_a_good_verdict(python):
     python(f"""{SET_UP}
+        from msgspec.structs import replace
+        from tests.gpu.record_checks import stopped_gpu
+        def step(arena, state, number, is_good):
+            gate = torch.full((), int(is_good is not False), device=gpu)
+            verdict = None if is_good is None else module.Verdict(gate)
+            state["0"] += gate
+            state["small"] += gate
+            snapshot = module.StateSnapshot(number, parameters=state)
+            snapshot.others["new"] = torch.full([2], number, device=gpu)
+            label = replace(LABEL, step=number)
+            arena.seal(label, snapshot, module.WriteWatch(state), None, verdict)
         def die(arena):
-            state = sealed(arena, begin(arena))
+            state = begin(arena)
+            for number in range(2, 7):
+                step(arena, state, number, True)
             torch.cuda.synchronize()
-            for _ in range(400):  # the GPU is busy for long after the kill
-                (busy := torch.empty(1, device=gpu)).zero_()
-            state["0"] += 1
-            sealed(arena, state)
-            assert not torch.cuda.current_stream().query()
-        os.environ["EMULATOR_LAG_US"] = "20000"
-        in_killed_process(node, die)
-        assert node.orphans()
-        with pytest.raises(CheckpointMissing, match="was changed"):
-            module.Arena(node).open(LABEL)
+            with stopped_gpu():
+                step(arena, state, 7, is_good)
+                if not arrives:
+                    os.kill(os.getpid(), 9)
+        def check(arena):
+            assert [label.step for label in arena.labels()] == steps
+            for label in arena.labels():
+                tensors = arena.open(label).tensors
+                assert all(tensors[name].eq(label.step).all() for name in ("0", "small", "new"))
+        cases = (True, True, [7]), (True, False, [6]), (False, True, [6]), (None, False, [])
+        for is_good, arrives, steps in cases:
+            in_killed_process(node, die)
+            in_killed_process(node, check)
+            node.sweep(lambda label: False)
     """)
 
 

@@ -32,7 +32,7 @@ import torch
 from torch import UntypedStorage
 
 from resilient.host_memory import free_memory_bytes
-from resilient.protocol.arenas import NodeArenas
+from resilient.protocol.arenas import TICKETS, NodeArenas
 from resilient.state.blocks.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.stderr import say
 
@@ -76,10 +76,10 @@ class HostBlock(Block):
         with _forks.lock:
             _forks.blocks.add(self)
 
-    def flush(self) -> None:
+    def unshared(self) -> list[tuple[range, int]]:
         end = self.address + self.span.num_bytes
-        for private in range(self.address, self.shared.start), range(self.shared.stop, end):
-            _write(self._node.fd, private, self._position_of(private))
+        ends = range(self.address, self.shared.start), range(self.shared.stop, end)
+        return [(private, self._position_of(private)) for private in ends if private]
 
     def leave(self) -> None:
         """Make the pages private. Another thread may write meanwhile, because no byte changes."""
@@ -106,7 +106,7 @@ class HostBlock(Block):
 
 
 def block_beside(node: NodeArenas, after: int, storage: UntypedStorage) -> HostBlock:
-    """Return a block that gets all bytes of a storage from `flush`. The caller keeps the storage.
+    """Return a block that gets all bytes of a storage at each seal. The caller keeps the storage.
 
     Args:
         after: a position from which on the arena is empty.
@@ -150,6 +150,19 @@ def open_block(node: NodeArenas, span: Span) -> HostBlock:
     block.shared = pages
     after_last_use(block, _libc.munmap, pages.start, len(pages))
     return block
+
+
+def map_tickets(node: NodeArenas) -> torch.Tensor:
+    """Return the tickets by arena and side, in pinned memory, or raise OSError."""
+    size = rounded_up(len(TICKETS), mmap.PAGESIZE)
+    os.posix_fallocate(node.fd, TICKETS.start, size)
+    address, portable = _map_file(node.fd, TICKETS.start, size).start, 1
+    if error := int(torch.cuda.cudart().cudaHostRegister(address, size, portable)):
+        with suppress(RuntimeError):  # otherwise the next kernel of the script reports the error
+            torch.ones(1, device="cuda")
+        raise OSError(f"the tickets cannot be pinned (CUDA error {error})")
+    memory = (ctypes.c_char * size).from_address(address)
+    return torch.frombuffer(memory, dtype=torch.int64).view(-1, 2)
 
 
 # ---------------------------------------------------------------- pages

@@ -64,8 +64,9 @@ class Block:
         self.is_own = True
         when_freed(self, self._node.free, self.span.pages.start, self.span.pages.stop)
 
-    def flush(self) -> None:
-        """Copy the bytes that the agent does not share with this process."""
+    def unshared(self) -> list[tuple[range, int]]:
+        """Return the addresses that each seal must copy for the agent, with their positions."""
+        return []
 
     def leave(self) -> None:
         """Let the storage need the arena no longer. It keeps its address and its values."""

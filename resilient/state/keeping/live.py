@@ -149,7 +149,12 @@ class LiveState:
 
     def part_of(self, snapshot: StateSnapshot) -> Part:
         """Return a snapshot of this process as a part."""
-        return as_part(snapshot, structs.replace(self._names, placement=self.placement))
+        return as_part(snapshot, self.manifest)
+
+    @property
+    def manifest(self) -> Manifest:
+        """The manifest of each part of this process, without the step and the entries."""
+        return structs.replace(self._names, placement=self.placement)
 
     def label_of(self, snapshot: StateSnapshot, source: SourceName) -> StateCopy:
         """Return the label of a snapshot of this process."""
@@ -239,12 +244,13 @@ class LiveState:
         is_good, self._open = step.verdict.wait(), None
         if is_good or self.committed is None:
             return
-        self._context.unseal()
         self.committed.is_dirty = True
         # A later vote may have failed after the gate has let the update pass.
         if step.before is not None and self._gate is not None and not self._gate.wait():
             self.committed, self.withheld_step = step.before, step.before.step + 1
             self.committed.is_dirty = False
+        else:
+            self._context.unseal()
 
     # ------------------------------------------------------------ the step in progress
 
@@ -267,7 +273,8 @@ class LiveState:
         if self._late_writes is not None:
             self._late_writes.end()
         context.wait_for_copies()
-        context.unseal()
+        if context.verdict is None:  # see sealing.py
+            context.unseal()
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return

@@ -2,6 +2,7 @@
 
 The arena is unsealed before the optimizer step, and sealed at the commit. If a rank dies in
 between, its state comes from a memory checkpoint. places/arena.py has the memory and the checksums.
+A gated step leaves the old seal, because the GPU may be far from its update, or may withhold it.
 
 A rank with a replica seals nothing. It may lose this replica later, when the job shrinks or when
 the states turn out to differ. Its tensors then enter the arena, and they leave it if it gets one.
@@ -36,7 +37,6 @@ class Sealing:
         arena, committed = context.arena, live.committed
         if arena is None or committed is None:
             return
-        arena.unseal()
         if live.num_commits == 1:  # all ranks have restored their shards
             arena.sweep(lambda label: label.generation >= live.placement.generation)
         if not context.trains_in_arena:
@@ -49,13 +49,16 @@ class Sealing:
         if is_useful and not self._result.is_kept and self._num_failures <= FIRST_STEPS:
             try:
                 self._seal(arena, committed)
+                return
             except (CheckpointError, OSError, torch.OutOfMemoryError) as error:
                 self._fail(error)
+        arena.unseal()
 
     def _seal(self, arena: Arena, committed: CommittedState) -> None:
         live, snapshot = self._live, without_waiting(committed.snapshot)
+        label, verdict = live.label_of(snapshot, "arena"), self._context.verdict
         with unobserved(), torch.inference_mode(False), torch.no_grad():
-            arena.seal(live.label_of(snapshot, "arena"), live.part_of(snapshot), committed.watch)
+            arena.seal(label, snapshot, committed.watch, live.manifest, verdict)
         committed.is_sealed, self._num_failures = True, 0
 
     def _fail(self, error: Exception) -> None:

@@ -7,21 +7,27 @@ arena. A description at the start of the arena says where each tensor is.
 **The values in an arena are used only after checksums have shown that they are those of the
 commit.** A seal alone proves nothing, because a script may write to a tensor at any time. `unseal`
 only saves an attempt that would fail. The checksums come from the `WriteWatch` of the commit. A GPU
-copies them in the order of its stream, and then writes a number that only this seal has. So the
-host need not wait, and the seal is void until the GPU is there.
+copies them in the order of its stream, and then writes the ticket of the seal. So the host need not
+wait. The seal is void until the GPU is there, and for ever after a bad verdict.
+
+A provisional commit keeps the seal of the step before, which the GPU may still have. So the seals
+on a GPU alternate between two *sides*. Each has its own description, copies and checksums.
+
+Python walks through the tensors only to make an `_Arrangement`, which a usual seal uses again.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import compress, repeat
+from operator import attrgetter
 from typing import NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import msgspec
 import torch
@@ -34,13 +40,16 @@ from resilient.state.blocks import gpu, host, storages
 from resilient.state.blocks.host import HOST
 from resilient.state.blocks.storages import Block, Span, block_of, rounded_up
 from resilient.state.encoding import decode, dtype_of, encode
+from resilient.state.fingerprint import views_at
 from resilient.state.manifest import Manifest, Metadata
-from resilient.state.parts import Part
-from resilient.state.small.open_record import closed_part
-from resilient.state.snapshot import Tensors
-from resilient.state.watch import WriteWatch
+from resilient.state.parts import Part, as_part
+from resilient.state.small.open_record import TAIL, closed_part
+from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
+from resilient.state.verdict import Verdict
+from resilient.state.watch import WriteWatch, addresses_of, forms_of
 from resilient.torch_private.interception import plain_storage, use_expandable_segments
 from resilient.torch_private.names import ARENA
+from resilient.torch_private.tensors import local_tensors
 
 MIN_BLOCK_BYTES = 16 << 10
 """A smaller tensor is copied at each commit, because it has few whole pages."""
@@ -71,7 +80,7 @@ class _OnDevice(NamedTuple):
 
     Attributes:
         copies: the `Span.start` of the block with the tensors that have no block of their own.
-        sums: that of a block with the 8 bytes of the salt, which the checksums follow.
+        sums: that of a block with the checksums.
         checksums: the start and the end in this block, for _ALL_COPIES and for each other tensor.
     """
 
@@ -81,24 +90,20 @@ class _OnDevice(NamedTuple):
 
 
 class _Description(msgspec.Struct, frozen=True, array_like=True):
-    """The content of an arena.
-
-    Attributes:
-        salt: a number that only this seal has.
-    """
+    """The content of an arena. The file has the step and the metadata of the seal beside it."""
 
     blocks: list[Span]
     locations: dict[str, _Location]
     devices: list[_OnDevice]
     manifest: Manifest
-    metadata: Metadata
-    salt: int
 
 
 class _Content(NamedTuple):
     """A sealed arena that this process has mapped. `blocks` has the `Span.start` as its key."""
 
     description: _Description
+    step: int
+    metadata: Metadata
     blocks: dict[int, Block]
 
     def tensor(self, name: str) -> Tensor:
@@ -112,7 +117,8 @@ class _Content(NamedTuple):
         tensors = {name: self.tensor(name) for name in description.manifest.entries}
         copied = set(tensors).difference(*(device.checksums for device in description.devices))
         tensors |= {name: tensors[name].clone() for name in copied}
-        return closed_part(Part(description.manifest, description.metadata, tensors))
+        manifest = msgspec.structs.replace(description.manifest, step=self.step)
+        return closed_part(Part(manifest, self.metadata, tensors))
 
     def is_intact(self) -> bool:
         """Return whether all tensors have the checksums of this seal. This reads them once."""
@@ -122,8 +128,7 @@ class _Content(NamedTuple):
             tensors = {name: self.tensor(name) for name in device.checksums.keys() - {_ALL_COPIES}}
             tensors[_ALL_COPIES] = _flat(self.blocks[device.copies], torch.uint8)
             expected = {name: stored[start:end] for name, (start, end) in device.checksums.items()}
-            has_salt = int.from_bytes(stored[:8], sys.byteorder) == self.description.salt
-            if not has_salt or WriteWatch(tensors).checksums() != expected:
+            if WriteWatch(tensors).checksums() != expected:
                 return False
         return True
 
@@ -141,7 +146,45 @@ class _Copies(NamedTuple):
     form: object
     memory: _Bytes
     locations: dict[str, _Location]
-    views: list[Tensor]
+    groups: list[tuple[list[Tensor], list[str]]]  # views and names; one kernel copies one type
+
+
+class _DeviceWork(NamedTuple):
+    """The work of a seal on one device.
+
+    Attributes:
+        unwatched: the tensors with a block that the watch of the commit lacks, such as buffers.
+    """
+
+    copies: _Copies
+    unwatched: list[str]
+    sums: _Bytes
+
+    def run(self, tensors: Tensors, watch: WriteWatch) -> None:
+        for views, names in self.copies.groups:
+            torch._foreach_copy_(views, list(map(tensors.__getitem__, names)))
+        watches = _watches_for(self.copies, self.unwatched, tensors, watch)
+        device = self.sums.data.device
+        torch.cat([source.on_devices[device] for source in watches], out=self.sums.data)
+
+
+class _Arrangement(NamedTuple):
+    """All that the seals of one side have in common. It keeps no memory of the script alive.
+
+    Attributes:
+        key: the result of `_key_of` for which it holds.
+        is_settled: it was made twice for this key, so no further storage will enter the arena.
+        description: the encoded `_Description`.
+        unshared, positions: the host memory that a seal copies, and its places in the file.
+    """
+
+    key: object
+    is_settled: bool
+    description: msgspec.Raw
+    work: list[_DeviceWork]
+    blocks: list[ref[Block]]
+    unshared: list[memoryview]
+    positions: list[int]
 
 
 class Arena:
@@ -164,12 +207,16 @@ class Arena:
         self._end = 0  # of its last block
         self._record = ArenaRecord()
         self._blocks: WeakSet[Block] = WeakSet()  # those that the agent holds
-        self._sealed: _Content | None = None
-        self._copies: dict[torch.device, _Copies] = {}
-        self._sums: dict[torch.device, _Bytes] = {}
+        self._adopted: _Content | None = None
+        self._tickets: Tensor | None = None
+        # These have the side as their key. A seal keeps its blocks.
+        self._sealed: dict[int, list[Block | None]] = {}
+        self._arrangements: dict[int, _Arrangement] = {}
+        self._copies: dict[tuple[int, torch.device], _Copies] = {}
+        self._sums: dict[tuple[int, torch.device], _Bytes] = {}
         # The large tensors that the last call of `take_in` has found outside of the arena.
         self._outside_names: set[str] = set()
-        self._outside: WeakSet[UntypedStorage] = WeakSet()
+        self._outside: WeakSet[UntypedStorage] = WeakSet()  # also those of earlier calls
         # Each storage has one attempt. The value says why it is outside, if it is.
         self._tried: WeakKeyDictionary[UntypedStorage, str] = WeakKeyDictionary()
 
@@ -210,7 +257,8 @@ class Arena:
             is_lasting = name not in self._outside_names or storage in self._outside
             if is_lasting and storage not in partial and storage not in self._tried:
                 self._tried[storage] = self._try_to_enter(tensors[name])
-        self._outside_names, self._outside = set(outside), WeakSet(outside.values())
+        self._outside_names = set(outside)
+        self._outside.update(outside.values())
         return {name: block for name, storage in large.items() if (block := _held_block(storage))}
 
     def _try_to_enter(self, tensor: Tensor) -> str:
@@ -243,7 +291,7 @@ class Arena:
         if self._index is None or not self._record.pid:
             return
         self.unseal()
-        self._copies, self._sums, self._outside_names = {}, {}, set()
+        self._copies, self._sums, self._arrangements, self._outside_names = {}, {}, {}, set()
         self._tried.clear()
         with suppress(OSError):  # there is no memory now, so the next commit tries again
             for block in list(self._blocks):
@@ -279,51 +327,106 @@ class Arena:
         self._index = index
         self._write(record._replace(pid=os.getpid()))
 
-    def _write(self, record: ArenaRecord) -> None:
+    def _write(self, record: ArenaRecord, before: ArenaRecord | None = None) -> None:
         assert self._index is not None
-        self._node.write(self._index, record)
+        self._node.write(self._index, record, before)
         self._record = record
 
     # ------------------------------------------------------------ sealing
 
-    def seal(self, label: StateCopy, part: Part, watch: WriteWatch) -> None:
-        """Bring a part into the arena, and seal it. No large tensor of the watch is read again.
+    def seal(
+        self,
+        label: StateCopy,
+        snapshot: StateSnapshot,
+        watch: WriteWatch,
+        manifest: Manifest | None = None,
+        verdict: Verdict | None = None,
+    ) -> None:
+        """Bring a state into the arena, and seal it. No large tensor of the watch is read again.
+
+        Args:
+            manifest: see `as_part`.
+            verdict: of a provisional commit. Unless it is good, the seal before this one counts.
 
         Raises:
             CheckpointError: as for `take_in`, or too much would have to be copied.
             OSError: there is no memory.
         """
-        self.unseal()
+        if verdict is None:
+            self.unseal()
+        elif self._device == HOST and not verdict.wait():
+            return
         if not storages.are_supported():
             raise CheckpointError("this release of torch cannot use an arena")
         gpu.unmap_unused()
-        tensors, by_name = part.tensors, self.take_in(part.tensors)
+        host.drop_copy_for_children()
+        index, side = self._own_index(), 0 if self._device == HOST else 1 - self._record.side
+        tensors = snapshot.tensors()
+        tensors = dict(zip(tensors, local_tensors(tensors.values()), strict=True))
+        key = _key_of(snapshot, tensors), manifest, watch.plan
+        known = self._arrangements.pop(side, None)
+        is_same = known is not None and known.key == key
+        if known is None or not (is_same and known.is_settled):
+            del known  # its memory may be needed
+            known = self._arrange(side, as_part(snapshot, manifest), watch, key, is_same)
+        self._arrangements[side] = known
+        for work in known.work:
+            work.run(tensors, watch)
+        data = encode([known.description, snapshot.step, snapshot.metadata])
+        pieces = [*known.unshared, memoryview(data)]
+        positions = [*known.positions, _description_at(index, side)]
+        if sum(map(os.pwrite, repeat(self._node.fd), pieces, positions)) < sum(map(len, pieces)):
+            raise OSError("the node has no memory for a seal")
+        fields = msgspec.structs.asdict(label)
+        del fields["source"]
+        fields.update(side=side, ticket=self._send_ticket(side, verdict))
+        record = ArenaRecord(True, os.getpid(), len(data), zlib.crc32(data), self._gpu, **fields)
+        self._write(record, self._record)
+        self._sealed[side] = list(map(ref.__call__, known.blocks))
+
+    def _send_ticket(self, side: int, verdict: Verdict | None) -> int:
+        """Let the GPU write a number that only this seal has, and return it."""
+        if self._device == HOST:
+            return 0
+        if self._tickets is None:
+            self._tickets = host.map_tickets(self._node)
+        number = time.monotonic_ns()
+        ticket = torch.full((), number, dtype=torch.int64, device=self._device)
+        ticket = ticket if verdict is None else ticket.mul_(verdict.on_device)
+        self._tickets[self._own_index(), side].copy_(ticket, non_blocking=True)
+        return number
+
+    def _arrange(
+        self, side: int, part: Part, watch: WriteWatch, key: object, is_settled: bool
+    ) -> _Arrangement:
+        tensors = part.tensors
+        by_name = self.take_in({name: tensor for name, tensor in tensors.items() if name != TAIL})
         locations = {name: _Location.of(tensors[name], block) for name, block in by_name.items()}
         copied = {name: tensor for name, tensor in tensors.items() if name not in locations}
         self._check_copied(copied)
-        blocks, devices = {block.span.start: block for block in by_name.values()}, []
-        salt = time.monotonic_ns()
+        blocks, devices, all_work = set(by_name.values()), [], []
         for device in {HOST, self._device}:
-            copies = self._copy(device, {k: t for k, t in copied.items() if t.device == device})
+            copies = self._room_for(side, device, copied)
             large = {name: tensors[name] for name, b in by_name.items() if b.device == device}
-            watched = large | {_ALL_COPIES: copies.memory.data}
-            sums, checksums = self._store_checksums(device, watched, watch, salt)
-            devices.append(_OnDevice(copies.memory.block.span.start, sums.span.start, checksums))
+            work, checksums = self._work_for(side, copies, large, watch)
+            own = copies.memory.block, work.sums.block
+            devices.append(_OnDevice(own[0].span.start, own[1].span.start, checksums))
+            all_work.append(work)
             locations |= copies.locations
-            blocks |= {block.span.start: block for block in (copies.memory.block, sums)}
-        for block in blocks.values():
-            block.flush()
-        spans = [block.span for block in blocks.values()]
-        description = _Description(spans, locations, devices, *part[:2], salt)
-        self._publish(label, description)
-        self._sealed = _Content(description, blocks)
+            blocks.update(own)
+        spans = [block.span for block in blocks]
+        data = msgspec.Raw(encode(_Description(spans, locations, devices, part.manifest)))
+        ranges, positions = zip(*(end for block in blocks for end in block.unshared()), strict=True)
+        views = list(views_at([private.start for private in ranges], list(map(len, ranges))))
+        weak_blocks = [ref(block) for block in blocks]
+        return _Arrangement(key, is_settled, data, all_work, weak_blocks, views, list(positions))
 
     def unseal(self) -> None:
         """Remove the seal, because the tensors are about to change, or are not needed any more."""
         if self._record.is_sealed:
             self._node.unseal(self._own_index())
             self._record = self._record._replace(is_sealed=False)
-            self._sealed, self.adopted = None, []
+            self._sealed, self._adopted, self.adopted = {}, None, []
         host.drop_copy_for_children()
 
     def is_sealed(self) -> bool:
@@ -339,10 +442,11 @@ class Arena:
             reason = self._tried.get(tensors[name].untyped_storage(), otherwise)
             raise CheckpointError(f"{name} stays outside of the arena, because {reason}")
 
-    def _copy(self, device: torch.device, tensors: Tensors) -> _Copies:
+    def _room_for(self, side: int, device: torch.device, copied: Tensors) -> _Copies:
+        tensors = {name: tensor for name, tensor in copied.items() if tensor.device == device}
         form = [(name, tensor.dtype, tensor.shape) for name, tensor in tensors.items()]
-        if device not in self._copies or self._copies[device].form != form:
-            self._copies.pop(device, None)  # frees its memory
+        if (side, device) not in self._copies or self._copies[side, device].form != form:
+            self._copies.pop((side, device), None)  # frees its memory
             sizes = [rounded_up(tensor.nbytes, _ALIGNMENT) for tensor in tensors.values()]
             memory = self._new_bytes(device, sum(sizes) + _ALIGNMENT)
             rooms = memory.data[: sum(sizes)].split_with_sizes(sizes)
@@ -350,36 +454,32 @@ class Arena:
             views = [room[: t.nbytes].view(t.dtype).view(t.shape) for room, t in pairs]
             places = [_Location.of(view, memory.block) for view in views]
             locations = dict(zip(tensors, places, strict=True))
-            self._copies[device] = _Copies(form, memory, locations, views)
-        if tensors:
-            torch._foreach_copy_(self._copies[device].views, list(tensors.values()))
-        return self._copies[device]
+            groups: dict[torch.dtype, tuple[list[Tensor], list[str]]] = {}
+            for name, view in zip(tensors, views, strict=True):
+                group, names = groups.setdefault(view.dtype, ([], []))
+                group.append(view)
+                names.append(name)
+            self._copies[side, device] = _Copies(form, memory, locations, list(groups.values()))
+        return self._copies[side, device]
 
-    def _store_checksums(
-        self, device: torch.device, tensors: Tensors, watch: WriteWatch, salt: int
-    ) -> tuple[Block, dict[str, tuple[int, int]]]:
-        """Write the checksums of some tensors of a device, and return their block and places.
-
-        Only the tensors that the watch of the commit lacks are read, such as large buffers.
-        """
+    def _work_for(
+        self, side: int, copies: _Copies, large: Tensors, watch: WriteWatch
+    ) -> tuple[_DeviceWork, dict[str, tuple[int, int]]]:
+        """Return the work for the tensors of one device, and the places of their checksums."""
         places: dict[str, tuple[int, int]] = {}
-        pieces, size = [], 8
-        others = {name: t for name, t in tensors.items() if watch.place_of(name, t) is None}
-        for source in watch, WriteWatch(others):
-            if (piece := source.on_devices.get(device)) is not None:
-                for name, tensor in tensors.items():
-                    if name not in places and (place := source.place_of(name, tensor)):
-                        places[name] = size + place[0], size + place[1]
-                pieces.append(piece)
-                size += len(piece)
+        device, size = copies.memory.data.device, 0
+        unwatched = [name for name, t in large.items() if watch.place_of(name, t) is None]
+        tensors = large | {_ALL_COPIES: copies.memory.data}
+        for source in _watches_for(copies, unwatched, large, watch):
+            for name, tensor in tensors.items():
+                if name not in places and (place := source.place_of(name, tensor)):
+                    places[name] = size + place[0], size + place[1]
+            size += len(source.on_devices[device])
         if unchecked := tensors.keys() - places.keys():
             raise CheckpointError(f"{min(unchecked)} has no checksum")
-        if device not in self._sums or len(self._sums[device].data) != size:
-            self._sums[device] = self._new_bytes(device, size)
-        data, block = self._sums[device]
-        torch.cat(pieces, out=data[8:])
-        data[:8].view(torch.int64).fill_(salt)
-        return block, places
+        if (side, device) not in self._sums or len(self._sums[side, device].data) != size:
+            self._sums[side, device] = self._new_bytes(device, size)
+        return _DeviceWork(copies, unwatched, self._sums[side, device]), places
 
     def _new_bytes(self, device: torch.device, num_bytes: int) -> _Bytes:
         try:
@@ -388,14 +488,6 @@ class Arena:
             raise OSError(f"{device} has no memory for {num_bytes} bytes") from error
         create = host.block_beside if device == HOST else gpu.block_around
         return _Bytes(data, self._add(create, data.untyped_storage()))
-
-    def _publish(self, label: StateCopy, description: _Description) -> None:
-        os.pwrite(self._node.fd, data := encode(description), start_of(self._own_index()))
-        fields = msgspec.structs.asdict(label)
-        del fields["source"]
-        self._write(
-            ArenaRecord(True, os.getpid(), len(data), zlib.crc32(data), self._gpu, **fields)
-        )
 
     # ------------------------------------------------------------ orphans
 
@@ -414,9 +506,9 @@ class Arena:
             CheckpointMissing: the orphan is gone or damaged. No process lists it any more.
         """
         problem = f"was changed between step {label.step} and the death of its rank"
-        if label in self.adopted and self._sealed is not None:
-            if self._sealed.is_intact():
-                return self._sealed.part()
+        if label in self.adopted and self._adopted is not None:
+            if self._adopted.is_intact():
+                return self._adopted.part()
             self.unseal()
         for index, record in self._node.orphans().items():
             if record.label != label:
@@ -431,7 +523,7 @@ class Arena:
                 continue
             if adopts and self._claim(index, record._replace(pid=os.getpid())):
                 self._own(index, record, content.blocks)
-                self._sealed, self.adopted = content, [label]
+                self._adopted, self.adopted = content, [label]
             return content.part()
         raise CheckpointMissing(f"shard {label.shard} {problem}", step=label.step)
 
@@ -441,10 +533,12 @@ class Arena:
 
     def _map(self, index: int, record: ArenaRecord) -> _Content:
         """Map the arena of a dead process. Raise OSError if this is not possible."""
-        data = os.pread(self._node.fd, record.description_bytes, start_of(index))
+        data = os.pread(
+            self._node.fd, record.description_bytes, _description_at(index, record.side)
+        )
         if not data or zlib.crc32(data) != record.description_crc:
             raise OSError("its description is damaged")
-        description: _Description = decode(data, _Description)
+        description, step, metadata = decode(data, tuple[_Description, int, Metadata])
         device = self._device
         if record.gpu >= 0 and device == HOST:  # this process has no rank
             device = torch.device("cuda", record.gpu % torch.cuda.device_count())
@@ -453,7 +547,7 @@ class Arena:
             gpu.open_block(node, span, device) if span.is_on_gpu else host.open_block(node, span)
             for span in description.blocks
         )
-        return _Content(description, {block.span.start: block for block in blocks})
+        return _Content(description, step, metadata, {block.span.start: block for block in blocks})
 
     def refuse(self) -> None:
         """Give up all orphans of this node, also an adopted one."""
@@ -474,6 +568,36 @@ class Arena:
     def sweep(self, is_needed: Callable[[StateCopy], bool]) -> None:
         """Free the arenas of dead processes, except for the orphans that are still needed."""
         self._node.sweep(is_needed)
+
+
+def _description_at(index: int, side: int) -> int:
+    return start_of(index) + side * _DESCRIPTION_BYTES // 2
+
+
+def _key_of(snapshot: StateSnapshot, tensors: Tensors) -> object:
+    """Return all that an arrangement needs of a snapshot with these local tensors.
+
+    A new storage at an old address has no block. A tensor that is always copied may lie anywhere.
+    """
+    try:
+        forms = forms_of(list(tensors.values()))
+        lasting = dict(tensors)
+        lasting.pop(TAIL, None)
+        sizes = map(attrgetter("nbytes"), lasting.values())
+        large = list(compress(lasting.values(), map(MIN_BLOCK_BYTES.__le__, sizes)))
+        places = addresses_of(large), list(map(ref, map(Tensor.untyped_storage, large)))
+    except RuntimeError:  # `take_in` names the tensor that is not an ordinary one
+        return object()
+    return [list(snapshot.of_kind(kind)) for kind in KINDS], dict(snapshot.entries), forms, places
+
+
+def _watches_for(
+    copies: _Copies, unwatched: list[str], tensors: Tensors, watch: WriteWatch
+) -> list[WriteWatch]:
+    """Return the watches with all checksums of a device. This reads what `watch` lacks."""
+    rest = dict(zip(unwatched, map(tensors.__getitem__, unwatched), strict=True))
+    of_rest = WriteWatch(rest | {_ALL_COPIES: copies.memory.data})
+    return [watch, of_rest] if copies.memory.data.device in watch.on_devices else [of_rest]
 
 
 def _held_block(storage: UntypedStorage) -> Block | None:

@@ -24,12 +24,12 @@ from resilient.protocol.model import StateCopy
 from resilient.state.blocks import host
 from resilient.state.blocks.storages import is_own_memory
 from resilient.state.objects.fills import Fills, Record, take_over
-from resilient.state.parts import as_part
 from resilient.state.places import arena as arena_module
 from resilient.state.places.arena import Arena
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import mark_memory, take_marks
+from tests.components.state.test_watch import num_lines_in
 from tests.support.waiting import wait_until
 
 LABEL = StateCopy(7, "arena", 0, 1, 2, 5)
@@ -71,7 +71,7 @@ def tensors() -> Tensors:
 
 
 def sealed(arena: Arena, state: Tensors) -> Tensors:
-    arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), WriteWatch(state))
+    arena.seal(LABEL, StateSnapshot(LABEL.step, parameters=state), WriteWatch(state))
     return state
 
 
@@ -165,12 +165,26 @@ def test_a_seal_has_the_checksums_of_the_commit_and_reads_only_the_rest(node, is
         state = tensors()
         watch = WriteWatch(state if is_watched else {"small": state["small"]})
         state["large"][9000] = -1
-        arena.seal(LABEL, as_part(StateSnapshot(LABEL.step, parameters=state)), watch)
+        arena.seal(LABEL, StateSnapshot(LABEL.step, parameters=state), watch)
         return state
 
     in_killed_process(node, write_and_seal)
     with pytest.raises(CheckpointMissing) if is_watched else nullcontext():
         assert Arena(node).open(LABEL).tensors["large"][9000] == -1
+
+
+def test_a_usual_seal_has_no_loop_over_the_tensors_and_follows_a_new_one(node):
+    def train(arena: Arena) -> None:
+        state = {str(index): torch.zeros(5000 if index % 2 else 3) for index in range(600)}
+        sealed(arena, sealed(arena, state))
+        assert num_lines_in(sealed, arena, state) < len(state)
+        state["1"].data = torch.zeros(5000)
+        for _ in range(3):
+            torch._foreach_add_(list(state.values()), 1)
+            sealed(arena, state)
+
+    in_killed_process(node, train)
+    assert torch.cat(list(Arena(node).open(LABEL).tensors.values())).eq(3).all()
 
 
 def test_a_tensor_in_a_block_takes_marks(node):
