@@ -32,9 +32,9 @@ from tests.support.warm import ROOT, WarmServer, start_server
 SCRIPT = Path(__file__).with_name("script.py")
 HABITS = (
     "ddp log",
-    "fsdp arena log",
+    "fsdp arena log lag",
     "ddp scaler accumulate kept",
-    "ddp sgd sections",
+    "ddp sgd sections lag",
     "fsdp accumulate sections",
     "ddp after log",
     "fsdp arena after sections kept",
@@ -42,7 +42,8 @@ HABITS = (
     "ddp average",
     "ddp foreach average scaler after sections",
 )
-"""The kinds of jobs; see script.py. All but the last two can gate their optimizer."""
+"""The kinds of jobs; see script.py. The last two never gate their optimizer, and the one before
+them stops doing so when it has noticed its write."""
 FALSE_ALARMS = "killing rank", "have begun to differ", "NaN", "CheckpointCorrupt"
 """Signs that garbage has passed the vote, and that only a later check has saved the bits."""
 MAX_FAULTS_IN_JOB = 50
@@ -108,7 +109,8 @@ def _run_with_faults(order: KillOrder, out: Path) -> tuple[str, int]:
     options += ["--hang-timeout=off"]  # the test's clock finds a hang
     with closing(WarmServer()) as warm:
         launcher = Launcher(warm, out)
-        job = launcher(*options, SCRIPT, "resilient", out, json.dumps(order))
+        env = {"EMULATOR_LAG_US": "50" if order.has("lag") else "0"}
+        job = launcher(*options, SCRIPT, "resilient", out, json.dumps(order), env=env)
 
         def progress() -> object:
             return job.status, len(read_notes(out / "faults", "left"))

@@ -15,6 +15,7 @@ The habits add the rest:
     after        a collective after the optimizer
     sections     `job.section` and `job.every`, both with a collective
     log          `job.log` of a tensor
+    lag          each kernel is late, also in a recovery, and not only the steps before a kill
 
 A usual step never waits for the device. A rank notes its state in the first step of a generation,
 in each section, and at the end. torchrun notes its state at the same places.
