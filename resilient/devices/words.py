@@ -13,7 +13,7 @@ from resilient import cuda_driver
 from resilient.devices import nccl
 from resilient.state.verdict import Verdict
 
-_FLAG_BITS = 20  # the lowest bits of a sum count the ranks that have raised a flag
+_FLAG_BITS = 20  # the lowest bits of a sum add up the flags of the ranks
 _TOKEN_BITS = 63 - _FLAG_BITS
 
 
@@ -28,7 +28,7 @@ class Word(NamedTuple):
         return total >> _FLAG_BITS == self.all_tokens
 
 
-def word_of(vote: str, rank: int, world_size: int, *, flag: bool = False) -> Word:
+def word_of(vote: str, rank: int, world_size: int, *, flag: int = 0) -> Word:
     """Return the word of a rank in the vote with this unique name.
 
     The token of a rank is the distance between two random points, of which it shares one with each
@@ -41,9 +41,9 @@ def word_of(vote: str, rank: int, world_size: int, *, flag: bool = False) -> Wor
     return Word(((following - own) << _FLAG_BITS) + flag, last - first)
 
 
-def has_flag(total: Tensor) -> bool:
-    """Return whether any rank has raised its flag in a right sum."""
-    return int(total) % 2**_FLAG_BITS > 0
+def flags_in(total: Tensor) -> int:
+    """Return the sum of the flags in a right sum of words."""
+    return int(total) % (1 << _FLAG_BITS)
 
 
 class DeviceWords:

@@ -38,6 +38,7 @@ class AgentConnection(Protocol):
         may_persist: whether checkpoints may be written now.
         has_stop_notice, deferred_exit, paused_generation, pauses_after_commit, is_interruptible:
             see `AgentClient`.
+        is_unfit: see `wire.Pause`.
     """
 
     page: Page
@@ -45,6 +46,7 @@ class AgentConnection(Protocol):
     has_stop_notice: bool
     deferred_exit: SystemExit | None
     paused_generation: int
+    is_unfit: bool
     has_agent: bool
     pauses_after_commit: bool
     is_interruptible: bool
@@ -67,7 +69,7 @@ class NoAgent:
         self.has_stop_notice = self.is_interruptible = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
-        self.has_agent = self.pauses_after_commit = False
+        self.has_agent = self.is_unfit = self.pauses_after_commit = False
 
     def send(self, message: wire.Message) -> None:
         pass

@@ -49,8 +49,10 @@ rank can commit a step that it has made, the job returns to the newest memory ch
 
 A *pause* is an abort that loses no step. A rank carries it out just before its optimizer, when all
 ranks have committed the step before. Its own state is still unchanged, and no other state can
-change without its vote. With DiLoCo or without an optimizer, the rank pauses after its commit.
-Such a rank aborts at once if its device has failed a health check, because the step may be wrong.
+change without its vote. With NCCL, another host may have run on behind its gate, and may be unable
+to return. So the rank votes there, and pauses only if the vote shows that all ranks do. With DiLoCo
+or without an optimizer, the rank pauses after its commit. But a rank whose device has failed a
+health check makes no further step, because this step may be wrong.
 
 With DiLoCo, a step is a round of many batches, and is made by the outer optimizer; see diloco.py.
 
@@ -619,8 +621,10 @@ class Steps:
                 self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
         self._notice_local_step()
-        if not self._has_prepared and not self.is_after_batches and self._is_asked_to_pause:
-            self._pause()
+        may_pause = not self._has_prepared and not self.is_after_batches
+        if may_pause and self._is_asked_to_pause:
+            if self._context.client.is_unfit or not self.votes.are_on_device:
+                self._pause()
             self.check()
         self._has_prepared = True
         self._gate.detach()  # an error may have ended the last update
@@ -629,16 +633,18 @@ class Steps:
             self.has_optimized = not getattr(optimizer, "found_inf", None)
         is_usual = self.phase is StepPhase.STEPPING and self._device.type == "cuda"
         is_gated = is_usual and has_gate(optimizer) and self._protected.live.may_gate
-        self.vote_for_step(optimizer, is_gated=is_gated)
+        self.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)
         if not is_gated:  # an optimizer before this one may have had a gate
             self.settle()
         elif self.votes.verdict is not None:
             self._gate.attach(optimizer, self.votes.verdict)
 
-    def vote_for_step(self, optimizer: Optimizer | None, *, is_gated: bool = False) -> None:
+    def vote_for_step(
+        self, optimizer: Optimizer | None, *, is_gated: bool = False, may_pause: bool = False
+    ) -> None:
         """Confirm the gradients of the step, unless this rank has done so; see votes.py."""
         self.leave_with(None)
-        self.votes.before_optimizer(is_gated=is_gated)
+        self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
         for call in self.before_optimizer:
             call(optimizer)
 

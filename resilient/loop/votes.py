@@ -27,7 +27,7 @@ import torch.distributed as dist
 
 from resilient.devices import nccl
 from resilient.devices.generation import GenerationContext
-from resilient.devices.words import DeviceWords, Word, has_flag, word_of
+from resilient.devices.words import DeviceWords, Word, flags_in, word_of
 from resilient.errors import ConfigError, Interrupted
 from resilient.loop.context import ProcessContext
 from resilient.state.gather import group_of
@@ -41,6 +41,8 @@ ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a sign of a fault. It usually comes within milliseconds."""
 _PATIENCE_S = 1.0
 """After this time, a rank begins to suspect that the ranks are at different places."""
+_PAUSE = 2
+"""The flag of a rank that wants to pause. It is the largest one, so the sum shows if all do."""
 
 
 class VotePlace(enum.IntEnum):
@@ -101,18 +103,26 @@ class Votes:
 
     # ------------------------------------------------------------ the two votes of a step
 
-    def before_optimizer(self, *, is_gated: bool = False) -> None:
+    def before_optimizer(self, *, is_gated: bool = False, may_pause: bool = False) -> None:
         """Confirm the gradients, with one vote for all optimizers of a step.
 
         Args:
             is_gated: the caller gives `verdict` to the optimizer, so the host need not wait.
+            may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
         """
         if self._world_size > 1 and not self._has_voted_in_step:
             self._before_step_vote()
             self.settle()
             self._read_sums()
-            self.was_flagged = self._flags is not None and has_flag(self._flags)
-            self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, self.flag and self.flag())
+            self.was_flagged = self._flags is not None and flags_in(self._flags) > 0
+            client = self._context.client
+            if may_pause and self.are_on_device and client.paused_generation == self._generation:
+                self._flags = self._vote(VotePlace.OPTIMIZER, False, _PAUSE)
+                if self._flags is not None and flags_in(self._flags) == _PAUSE * self._world_size:
+                    client.abort(self._generation)
+                    self._context.check(self._generation)
+            else:
+                self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, self.flag and self.flag())
             self._has_voted_in_step = True
 
     @contextmanager
@@ -142,7 +152,7 @@ class Votes:
 
     @waits.reported
     def _vote(
-        self, place: VotePlace, is_gated: bool, flag: bool | None = None
+        self, place: VotePlace, is_gated: bool, flag: int | None = None
     ) -> torch.Tensor | None:
         """Vote in the back end of the job. With a flag, return the memory for the sum."""
         if not self._has_voters():
@@ -153,7 +163,7 @@ class Votes:
         total = None
         if flag is not None:
             total = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
-        word = self._next_word(place, bool(flag))
+        word = self._next_word(place, flag or 0)
         self.verdict = self._on_device.add_up(word, self.verdict, total)
         if is_gated:
             self._context.protected.context.verdict = self.verdict
@@ -170,6 +180,11 @@ class Votes:
             self.verdict = self._context.protected.context.verdict = None
             del self._places[:-1]  # the vote of a commit may have followed
 
+    @property
+    def are_on_device(self) -> bool:
+        """Whether the devices cast the votes of a step, so that any host may be ahead of them."""
+        return self._has_voters() and self._on_device is not None
+
     @functools.cached_property
     def _on_device(self) -> DeviceWords | None:
         """The way of the words if the job uses NCCL. The default group must exist."""
@@ -183,7 +198,7 @@ class Votes:
     def _is_rehearsal(self) -> bool:
         return is_group_fake()
 
-    def _next_word(self, place: VotePlace, flag: bool = False) -> Word:
+    def _next_word(self, place: VotePlace, flag: int = 0) -> Word:
         if self._needs_confirmation and not self._num_votes:
             start_thread("resilient-places", self._watch_places)
         self._num_votes += 1
@@ -208,7 +223,7 @@ class Votes:
         Returns:
             False if a rank has voted although its section has failed.
         """
-        return not (self._has_voters() and has_flag(self._vote_on_host(place)))
+        return not (self._has_voters() and flags_in(self._vote_on_host(place)))
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error."""

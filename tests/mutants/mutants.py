@@ -170,7 +170,7 @@ MUTANTS = {
     ),
     "the ranks do not vote before the optimizer": Mutant(
         "resilient/loop/steps.py",
-        old="\n        self.vote_for_step(optimizer, is_gated=is_gated)",
+        old="\n        self.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)",
         new="",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),
