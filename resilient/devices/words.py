@@ -53,6 +53,7 @@ class DeviceWords:
         self._device = device
         self._alive = torch.ones((), dtype=torch.int64, device="cpu", pin_memory=True)
         nccl.aborts.alive = self._alive.numpy()
+        self._sent: tuple[Word, Tensor] | None = None  # with its sum, until a verdict includes it
         self._all_streams = torch.cuda.Event()
         self._all_streams.record(torch.cuda.current_stream(device))  # this creates the event
 
@@ -65,14 +66,26 @@ class DeviceWords:
         """
         self._follow_all_streams()
         total = self._queue(word, previous)
+        if self._sent is not None:
+            total.mul_(Word.is_right(*self._sent))
+            self._sent = None
         dist.all_reduce(total)
         if copy is not None:
             copy.copy_(total, non_blocking=True)
         return Verdict(word.is_right(total).long())
 
     def send(self, word: Word, previous: Verdict | None) -> None:
-        """Vote only for the sake of other ranks. No stream of this rank waits for them."""
-        dist.all_reduce(self._queue(word, previous), async_op=True)
+        """Vote only for the sake of other ranks. No stream of this rank waits for them.
+
+        The next vote checks the sum, because the word may have met a collective of the script.
+        """
+        total = self._queue(word, previous)
+        dist.all_reduce(total, async_op=True)
+        self._sent = word, total
+
+    def may_give_token(self) -> bool:
+        """Return whether a vote of the host gets the token of this rank. The device is idle."""
+        return bool(self._alive) and (self._sent is None or bool(Word.is_right(*self._sent)))
 
     def _queue(self, word: Word, previous: Verdict | None) -> Tensor:
         """Return the word, or 0 if an abort has begun by the time that the device gets here."""

@@ -288,7 +288,7 @@ class Votes:
             if self._needs_confirmation:
                 torch.accelerator.synchronize(self._device)
             self._context.check(self._generation)
-        is_alive = self._on_device is None or not after_device or bool(nccl.aborts.alive)
+        is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
         total = torch.tensor(word.own * is_alive, device="cpu")
         work = backend_of(group_of(None), "cpu").allreduce([total])
         self._open_sums.append((word, total, work))

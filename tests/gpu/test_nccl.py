@@ -261,6 +261,10 @@ def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any
         words, word = DeviceWords(device), word_of("", 0, 1)
         assert words.add_up(word, words.add_up(word, None)).wait()
         assert not words.add_up(word, words.add_up(word_of("", 0, 2), None)).wait()
+        for world_size in 1, 2:
+            words.send(word_of("", 0, world_size), None)
+            torch.cuda.synchronize()
+            assert words.may_give_token() == words.add_up(word, None).wait() == (world_size == 1)
         libc, semaphore, side = ctypes.CDLL(None), (ctypes.c_int64 * 8)(), torch.cuda.Stream()
         libc.sem_init(semaphore, 0, 0)
         name = "{"cudaLaunchHostFunc" if IS_EMULATED else "cuLaunchHostFunc"}"
