@@ -37,6 +37,7 @@ from resilient.errors import ConfigError, Interrupted
 from resilient.patches import patch
 from resilient.private_names import require
 from resilient.state.threads import start_thread
+from resilient.state.verdict import Verdict
 from resilient.torch_private import waits
 from resilient.torch_private.names import NEEDED_BY_NCCL
 from resilient.torch_private.process_groups import (
@@ -95,6 +96,8 @@ _IN_USE_S = 2.0
 """After this time, work on the device is taken to wait for a communicator that was revoked."""
 _FAILURE = re.compile(r"NCCL .*(failed|timed out|aborted|Async Error)")
 _CHECK_EVERY_S = 0.005
+_VERDICT_WAIT_S = 10.0
+"""How long an abort by the script waits for the verdict about the collectives of its group."""
 _IN_PLACE = (
     "allreduce",
     "allreduce_coalesced",
@@ -185,14 +188,83 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
     patch(dist.ProcessGroup, "abort", _spoiling_votes)
+    patch(dist.Work, "wait", _after_verdict)
     _watch_captures()
 
 
+class Coverage:
+    """The operations about which the newest vote of this generation decides.
+
+    Attributes:
+        verdict: that of this vote, unless it was known to be good.
+        is_spoiled: the script has aborted an operation that no vote has confirmed.
+        noted_groups: the ids of the groups that have added to `unconfirmed` since this vote.
+    """
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the last generation."""
+        self.verdict: Verdict | None = None
+        self.is_spoiled = False
+        self.noted_groups: set[int] = set()
+        self._counts: dict[str, int] = {}
+
+    def extend(self, verdict: Verdict | None) -> None:
+        """Note that this verdict decides about all operations so far."""
+        self.verdict, self._counts = verdict, _counts_by_group()
+        self.noted_groups.clear()
+        unconfirmed.clear()
+
+    def has_all(self) -> bool:
+        """Return whether this rank has started no operation since the vote."""
+        return not unconfirmed and _counts_by_group() == self._counts
+
+    def confirms(self, group: Any) -> bool:
+        """Return whether a good verdict has followed all operations of the group. This may wait."""
+        name, deadline_s = group.group_name, time.monotonic() + _VERDICT_WAIT_S
+        if id(group) in self.noted_groups or _counts_by_group().get(name) != self._counts.get(name):
+            return False
+        verdict = self.verdict
+        while verdict is not None and verdict.poll() is None and time.monotonic() < deadline_s:
+            time.sleep(_CHECK_EVERY_S)
+        return verdict is None or bool(verdict.poll())
+
+
+coverage = Coverage()
+
+
+def _counts_by_group() -> dict[str, int]:
+    """Return the number of collectives of each group that has started any over NCCL."""
+    return {
+        group.group_name: count
+        for group in process_groups()
+        if isinstance(backend := backend_of(group, "cuda"), _BACKENDS)
+        and (count := num_collectives(backend))
+    }
+
+
+def _after_verdict(below: Callable[..., bool]) -> Callable[..., bool]:
+    """Begin a wait with a timeout after the queued vote, which would miss the abort at its end."""
+
+    def wait_for_both(work: Any, *args: Any, **kwargs: Any) -> bool:
+        if (args or kwargs) and (verdict := coverage.verdict) is not None:
+            verdict.wait()
+        return below(work, *args, **kwargs)
+
+    waits.never_compile(wait_for_both, with_callees=True)
+    return wait_for_both
+
+
 def _spoiling_votes(abort: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Let the votes know of an abort by the script, unless the group is no part of the job."""
+    """Let the votes know of an abort by the script, if it can make a result of the job wrong."""
 
     def spoil_and_abort(group: Any) -> None:
-        if backend_of(group, "cuda") in communicators():
+        if backend_of(group, "cuda") in communicators() and (
+            aborts.has_graph or not coverage.confirms(group)  # nobody counts the replays of a graph
+        ):
+            coverage.is_spoiled = True
             aborts.spoil_votes()
         abort(group)
 
@@ -218,20 +290,21 @@ def _watch_captures() -> None:
 
 def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
     def note_and_call(group: Any, *args: Any, **kwargs: Any) -> Any:
-        _note(args[:1])
+        _note(group, args[:1])
         return method(group, *args, **kwargs)
 
     return note_and_call
 
 
-def _note(value: Any) -> None:
+def _note(group: Any, value: Any) -> None:
     global _num_noted
     if isinstance(value, list | tuple):
         for item in value:
-            _note(item)
+            _note(group, item)
     elif isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_sparse:
         unconfirmed.add(StorageWeakRef(value.untyped_storage()))
         _num_noted += 1
+        coverage.noted_groups.add(id(group))
 
 
 def _connect(device: torch.device, group: Any, is_bound: bool) -> None:

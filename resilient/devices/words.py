@@ -53,6 +53,8 @@ class DeviceWords:
         self._device = device
         self._alive = torch.ones((), dtype=torch.int64, device="cpu", pin_memory=True)
         nccl.aborts.alive = self._alive.numpy()
+        if nccl.coverage.is_spoiled:
+            nccl.aborts.spoil_votes()
         self._sent: tuple[Word, Tensor] | None = None  # with its sum, until a verdict includes it
         self._all_streams = torch.cuda.Event()
         self._all_streams.record(torch.cuda.current_stream(device))  # this creates the event

@@ -90,11 +90,11 @@ class Votes:
         self._needs_confirmation = device.type != "cpu" and self._world_size > 1
         self._has_voted_in_step = False
         self._num_votes = 0
-        self._num_covered = 0  # `nccl.num_started()` at the last vote
         self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
         self._open_sums: list[tuple[Word, torch.Tensor, Any]] = []  # over gloo, with their works
         self._places: list[tuple[int, VotePlace]] = []  # of the votes that may still be open
         self._is_closed = threading.Event()
+        nccl.coverage.reset()
 
     def close(self) -> None:
         """Release the votes, because the generation has ended."""
@@ -137,7 +137,7 @@ class Votes:
             needs_all: this rank reads it in any case.
         """
         self.before_optimizer()  # if no optimizer has stepped
-        needs_verdict = needs_all or (self._needs_confirmation and not self._is_covered())
+        needs_verdict = needs_all or (self._needs_confirmation and not nccl.coverage.has_all())
         if needs_verdict:
             self._vote(VotePlace.COMMIT, is_gated=self.verdict is not None)
         yield
@@ -148,7 +148,7 @@ class Votes:
             self._cast(VotePlace.COMMIT)
         elif not self._context.client.is_aborted(self._generation):  # NCCL would refuse it
             self._on_device.send(self._next_word(VotePlace.COMMIT), self.verdict)
-            self._cover()
+            nccl.coverage.extend(self.verdict)
 
     @waits.reported
     def _vote(
@@ -169,7 +169,7 @@ class Votes:
             self._context.protected.context.verdict = self.verdict
         else:
             self.settle()
-        self._cover()
+        nccl.coverage.extend(self.verdict)
         return total
 
     def settle(self) -> None:
@@ -206,14 +206,6 @@ class Votes:
         name = f"{self._generation} {self._num_votes} {place:d}"
         return word_of(name, self._rank, self._world_size, flag=flag)
 
-    def _cover(self) -> None:
-        """Note that the newest verdict decides about all NCCL operations so far."""
-        self._num_covered = nccl.num_started()
-        nccl.unconfirmed.clear()
-
-    def _is_covered(self) -> bool:
-        return not nccl.unconfirmed and nccl.num_started() == self._num_covered
-
     # ------------------------------------------------------------ the votes of the host
 
     @waits.reported
@@ -247,7 +239,7 @@ class Votes:
             return
         with self.voting_at_error(VotePlace.SECTION):
             yield
-        if not self._is_covered():
+        if not nccl.coverage.has_all():
             self.wait_for_all()
         elif self._has_voters():
             self._cast(VotePlace.SECTION)
@@ -271,7 +263,7 @@ class Votes:
         self._read_sums()
         self._places.clear()
         if self._needs_confirmation:
-            self._cover()
+            nccl.coverage.extend(self.verdict)
         return total
 
     def _cast(

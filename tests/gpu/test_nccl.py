@@ -280,6 +280,32 @@ def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any
     )
 
 
+def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) -> None:
+    python(
+        """
+        import datetime, torch.distributed as dist
+        from unittest import mock
+        from resilient.devices import groups, nccl
+        from resilient.devices.words import DeviceWords, word_of
+        nccl.take_over_groups(device := groups.pick_device(0), lambda: False)
+        groups.join_alone(device)
+        x = torch.ones(1, device=device)
+        for is_covered, is_good in (False, True), (True, False), (True, True):
+            nccl.coverage.reset()
+            work = dist.all_reduce(x, group=(group := dist.new_group()), async_op=True)
+            if is_covered:
+                nccl.coverage.extend(verdict := mock.Mock(poll=mock.Mock(return_value=is_good)))
+                assert work.wait() and not verdict.wait.called
+                assert work.wait(datetime.timedelta(seconds=60)) and verdict.wait.called
+            dist.all_reduce(x)
+            group.abort()
+            first = DeviceWords(device).add_up(word_of("", 0, 1), None)
+            assert first.wait() == (is_covered and is_good)
+        os._exit(0)
+        """
+    )
+
+
 def test_a_gate_gives_the_bits_of_torch_or_changes_nothing(python: Any) -> None:
     python(
         """
