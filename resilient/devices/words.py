@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import os
 from typing import Any, NamedTuple
 
 import torch
@@ -12,6 +14,7 @@ from torch import Tensor
 from resilient import cuda_driver
 from resilient.devices import nccl
 from resilient.state.verdict import Verdict
+from resilient.stderr import say
 
 _FLAG_BITS = 20  # the lowest bits of a sum add up the flags of the ranks
 _TOKEN_BITS = 63 - _FLAG_BITS
@@ -98,7 +101,14 @@ class DeviceWords:
         """Wait for all queued work: another rank may need a collective on any of our streams."""
         try:
             cuda_driver.record_all_streams(self._all_streams.cuda_event)
-        except OSError:
+        except OSError as error:
+            _name_fallback(str(error))
             torch.accelerator.synchronize(self._device)
         else:
             self._all_streams.wait(torch.cuda.current_stream(self._device))
+
+
+@functools.cache  # each reason is said once
+def _name_fallback(reason: str) -> None:
+    if os.environ.get("LOCAL_RANK", "0") == "0":  # the ranks of a node share their driver
+        say(f"each step waits for the GPU ({reason}): a driver for CUDA 12.5 or newer avoids this")

@@ -827,10 +827,11 @@ class Steps:
         if needs_all := self._has_trained_on and not is_held:
             self._protected.rank_state.keep(step, is_complete=True)
         self._num_nodes, self._has_trained_on = None, False
+        is_gated = self.votes.verdict is not None
         self._settle_if_known()
         thread, self._guarded_thread = self._guarded_thread, 0  # a commit calls `state_dict`, too
         try:
-            with self.votes.committing(needs_all=needs_all):
+            with self.votes.committing(needs_all=needs_all, is_gated=is_gated):
                 self._protected.commit(step)
                 context.step, self._is_provisional = step, True
         finally:

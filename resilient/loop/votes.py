@@ -41,6 +41,9 @@ ABORT_WAIT_S = 10.0
 """How long to wait for an abort after a sign of a fault. It usually comes within milliseconds."""
 _PATIENCE_S = 1.0
 """After this time, a rank begins to suspect that the ranks are at different places."""
+_MAX_PATIENCE_S = 8.0
+_LINGER_S = 0.1
+"""The time that other ranks get to end a vote that has ended here. They need no host for this."""
 _PAUSE = 2
 """The flag of a rank that wants to pause. It is the largest one, so the sum shows if all do."""
 
@@ -126,7 +129,7 @@ class Votes:
             self._has_voted_in_step = True
 
     @contextmanager
-    def committing(self, *, needs_all: bool = False) -> Iterator[None]:
+    def committing(self, *, needs_all: bool = False, is_gated: bool = False) -> Iterator[None]:
         """Confirm the collectives since the optimizer step. The block then commits the step.
 
         Most ranks have started no such collective. They must not depend on this vote, because their
@@ -135,11 +138,12 @@ class Votes:
 
         Args:
             needs_all: this rank reads it in any case.
+            is_gated: the commit may be provisional, so the host need not wait.
         """
         self.before_optimizer()  # if no optimizer has stepped
         needs_verdict = needs_all or (self._needs_confirmation and not nccl.coverage.has_all())
         if needs_verdict:
-            self._vote(VotePlace.COMMIT, is_gated=self.verdict is not None)
+            self._vote(VotePlace.COMMIT, is_gated)
         yield
         self._has_voted_in_step = False
         if needs_verdict or not self._has_voters():
@@ -230,6 +234,7 @@ class Votes:
         self._read_sums()
         if self._needs_confirmation:
             torch.accelerator.synchronize(self._device)
+            self._context.client.wait_abort(self._generation, _LINGER_S)
 
     @contextmanager
     def in_section(self) -> Iterator[None]:
@@ -316,12 +321,13 @@ class Votes:
         """End the generation if it stands still because the ranks are at different places.
 
         A vote of the host never meets one of the device, and the training thread may then block in
-        any call. The patience grows, so that long steps cause only a few requests to the store.
+        any call. To spare the store, the patience grows, and a rank asks once in each standstill.
+        Of two ranks, the later one finds the difference.
         """
-        patience_s, num_votes, client = _PATIENCE_S, 0, self._context.client
+        patience_s, num_votes, num_compared, client = _PATIENCE_S, 0, 0, self._context.client
         while not self._is_closed.wait(patience_s):
-            if num_votes == self._num_votes and self._places:
-                patience_s *= 2
+            if num_compared < num_votes == self._num_votes and self._places:
+                patience_s, num_compared = min(2 * patience_s, _MAX_PATIENCE_S), num_votes
                 if (mistake := self._compare_places()) is not None:
                     self.cause_of_abort = mistake
                     client.abort(self._generation)
