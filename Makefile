@@ -154,6 +154,9 @@ bench: $(VENV)/.dev ## run the main benchmarks of docs/reference/benchmarks.md
 	for bench in real_size.py recovery_time.py 'slow_ranks.py --jobs 2' step_overhead.py memory.py \
 	  checkpoint_stall.py small_state.py exact_cost.py core_scale.py many_nodes.py; do $(BIN)/python bench/$$bench || exit; done
 
+bench-gpu: gpu-venv ## compute the cost of a healthy step on emulated GPUs
+	$(GPU_VENV)/bin/python bench/gpu_idle.py
+
 bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs root)
 	$(<D)/bin/python bench/ray_train.py
 

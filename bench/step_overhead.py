@@ -1,7 +1,8 @@
 """Measures how much longer a step without faults takes than with plain DDP under torchrun.
 
 Both launchers run the same small training. Each step also sleeps, instead of computing. Otherwise a
-machine with few cores would measure its scheduler. Options after `--` go to resilient-run.
+machine with few cores would measure its scheduler. Options after `--` go to resilient-run. With
+`--transformer`, a model of 27M parameters computes 128 tokens on each rank, and nothing sleeps.
 
 Both trainings run at the same time, and take turns of a few steps: one trains while the other
 waits. Each rank stays on one core. So two consecutive turns see the same machine, and are compared.
@@ -29,7 +30,7 @@ from pathlib import Path
 from common import STEPS_PER_TURN, WORKLOAD, Step, command_of, run
 
 NUM_WARM_TURNS = 4
-COMPUTE_MS = 5.0  # roughly the time of a step without a pause
+COMPUTE_MS, TRANSFORMER_MS = 5.0, 600.0  # roughly the time of a step without a pause
 CLOCKS = {"elapsed": "ns", "processor": "processor_ns"}
 
 Turn = list[float]
@@ -63,7 +64,10 @@ def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]
         command += [f"--nproc-per-node={args.ranks}", str(WORKLOAD), f"--mode={mode}"]
         command += [f"--out={out}", f"--turn={turn}", f"--steps={STEPS_PER_TURN * len(pauses_ms)}"]
         (directory / f"pauses-{turn}").write_text(" ".join(map(str, pauses_ms)))
-        run(command, out)
+        if args.transformer:
+            command += ["--transformer", f"--global-batch={16 * args.ranks}"]
+            command += ["--sharded"] if args.transformer == "fsdp" else []
+        run(command, out, timeout_s=600)
 
     plain = "plain-trainer" if args.loop == "trainer" else "plain"
     with ThreadPoolExecutor() as pool:
@@ -100,13 +104,16 @@ def main() -> None:
         help="as in a DDP script (default), or with the Trainer. `plain` "
         "compares torchrun with itself, which shows the error of this benchmark",
     )
+    parser.add_argument("--transformer", choices=("ddp", "fsdp"), help="instead of the small model")
     parser.add_argument("options", nargs="*", help="for resilient-run, after --")
     args = parser.parse_args()
+    compute_ms = TRANSFORMER_MS if args.transformer else COMPUTE_MS
+    args.pauses_ms = [0] if args.transformer else args.pauses_ms
     if args.seconds * len(args.pauses_ms) > 120:
         parser.error("a run may take 120 seconds at most: use more --runs instead")
     pauses_ms = [args.pauses_ms[0]] * NUM_WARM_TURNS
     for pause_ms in args.pauses_ms:
-        pair_s = 2 * STEPS_PER_TURN * (pause_ms + COMPUTE_MS) / 1000
+        pair_s = 2 * STEPS_PER_TURN * (pause_ms + compute_ms) / 1000
         pauses_ms += [pause_ms] * max(2, round(args.seconds / pair_s))
     pairs: dict[tuple[float, str], list[tuple[Turn, Turn]]] = defaultdict(list)
     for _ in range(args.runs):

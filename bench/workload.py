@@ -30,6 +30,7 @@ from common import STEPS_PER_TURN
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from transformer_model import Transformer
 
 parser = argparse.ArgumentParser()
 MODES = ("ddp", "plain", "trainer", "plain-trainer")
@@ -46,6 +47,7 @@ parser.add_argument("--turn", type=int, help="0 or 1: take turns, see step_overh
 parser.add_argument("--sharded", action="store_true", help="use FSDP2 instead of DDP")
 parser.add_argument("--reads-machine", action="store_true", help="see broken_machines.py")
 parser.add_argument("--timeout-s", type=float, default=1800, help="plain: of the collectives")
+parser.add_argument("--transformer", action="store_true", help="27M parameters, 8 tokens a sample")
 args = parser.parse_args()
 if args.sharded:
     import torch.distributed.checkpoint as dcp
@@ -60,10 +62,17 @@ generator = torch.Generator().manual_seed(1)
 features = torch.randn(GLOBAL_BATCH * 32, NUM_FEATURES, generator=generator)
 teacher = torch.randn(NUM_FEATURES, NUM_CLASSES, generator=generator)
 data = TensorDataset(features, (features @ teacher).argmax(1))
+NUM_WORDS = 7500
+OPTIONS = {"lr": 1e-4, "fused": True} if args.transformer else {}
+if args.transformer:
+    words = torch.randint(NUM_WORDS, (GLOBAL_BATCH * 4096, 8), generator=generator)
+    data = TensorDataset(words, words)
 
 
 def build() -> nn.Module:
     torch.manual_seed(0)
+    if args.transformer:
+        return Transformer(3, 768, NUM_WORDS)
     return nn.Sequential(
         nn.Linear(NUM_FEATURES, WIDTH),
         nn.ReLU(),
@@ -74,7 +83,14 @@ def build() -> nn.Module:
 
 
 def build_parallel() -> nn.Module:
-    return fully_shard(build()) if args.sharded else DistributedDataParallel(build())
+    model = build()
+    for block in model.blocks if args.sharded and args.transformer else ():
+        fully_shard(block)
+    return fully_shard(model) if args.sharded else DistributedDataParallel(model)
+
+
+def loss_of(model: nn.Module, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+    return model(inputs) if args.transformer else F.cross_entropy(model(inputs), targets)
 
 
 class Log:
@@ -149,7 +165,7 @@ def run_ddp() -> None:
     def main(job: resilient.Job) -> None:
         log = Log(job.rank)
         model = build_parallel()
-        optimizer = torch.optim.AdamW(model.parameters())
+        optimizer = torch.optim.AdamW(model.parameters(), **OPTIONS)
         loader = job.loader(data, GLOBAL_BATCH // job.world_size, shuffle=True, drop_last=True)
         stats = resilient.State(total=0.0, best=math.inf)
         job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
@@ -161,7 +177,7 @@ def run_ddp() -> None:
                 if step >= args.steps:
                     return
                 maybe_die(job.rank, step)
-                loss = F.cross_entropy(model(inputs), targets)
+                loss = loss_of(model, inputs, targets)
                 loss.backward()
                 pause(step, args.pause_ms_per_sample * len(inputs))
                 optimizer.step()
@@ -206,12 +222,16 @@ def load(path: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
 
 
 def run_plain() -> None:
+    if args.transformer:
+        from resilient.process.heap import keep_freed_memory
+
+        keep_freed_memory()  # as resilient-run does
     dist.init_process_group("gloo", timeout=timedelta(seconds=args.timeout_s))
     rank, world_size = dist.get_rank(), dist.get_world_size()
     generation = int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0"))
     log = Log(rank)
     model = build_parallel()
-    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer = torch.optim.AdamW(model.parameters(), **OPTIONS)
     sampler = DistributedSampler(data, seed=0, drop_last=True)
     loader = DataLoader(data, batch_size=GLOBAL_BATCH // world_size, sampler=sampler)
     path, step, total = args.out / "checkpoint.pt", 0, 0.0
@@ -225,7 +245,7 @@ def run_plain() -> None:
             if step >= args.steps:
                 break
             maybe_die(rank, step)
-            loss = F.cross_entropy(model(inputs), targets)
+            loss = loss_of(model, inputs, targets)
             loss.backward()
             pause(step)
             optimizer.step()

@@ -6,7 +6,7 @@ memory checkpoints is measured over whole intervals between them, which can take
 the other settings are compared in jobs without memory checkpoints.
 
 The emulator runs the same code with a tiny model. It shows that each variant does what its name
-says, and that all of them compute the same parameters.
+says, and that all of them compute the same parameters. It also counts what a usual step waits for.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import pytest
 import torch
 
 from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import Figure, needs_gpus
+from tests.gpu.conftest import Figure, needs_gpus, only_emulated
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch
 from tests.support.seeds import SEED
@@ -271,6 +271,24 @@ def test_a_healthy_step_and_a_recovery(launcher, figure, size, monkeypatch, tmp_
         expected = results[PLAIN][0].facts["checksums"]
         for name, jobs in results.items():
             assert expected and jobs[0].facts["checksums"] == expected, name
+
+
+@only_emulated
+@pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
+def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
+    options = ["--memory-checkpoint-every=28"]
+    options += ["--arena=yes"] if kind == "FSDP2" else []
+    script, arguments = SCRIPT.with_name("counting_script.py"), (kind, str(tmp_path))
+    run = Launch(launcher, *options, script=script, arguments=arguments, num_ranks=2).wait()
+    assert (run.code, run.generations) == (0, 1), run.text()
+    previous_verdict, own_verdict = {"num_old_waits": 1}, {"num_fresh_waits": 1}
+    expected = {"fused": previous_verdict, "scaler": previous_verdict, "foreach": own_verdict}
+    for rank in range(2):
+        rows = json.loads((tmp_path / f"counts-{rank}.json").read_text())
+        # The agreement on a memory checkpoint shows that the runtime's own group is counted.
+        assert any("num_gloo_operations" in counts for counts in rows.pop("start")[20:30])
+        found = {name: steps[-4:] for name, steps in rows.items()}
+        assert found == {name: [counts] * 4 for name, counts in expected.items()}
 
 
 def test_the_figures_of_known_times():

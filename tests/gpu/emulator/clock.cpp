@@ -55,6 +55,11 @@ int64_t processor_ns() {
   return time.tv_sec * 1'000'000'000 + time.tv_nsec;
 }
 
+int64_t on_host(int64_t measured_ns) {
+  static long speed = setting("EMULATOR_HOST_SPEED", 1);
+  return measured_ns / speed;
+}
+
 // The main thread waits while autograd's thread works, so both share the time of the host.
 bool is_training() {
   thread_local bool is = [] {
@@ -114,7 +119,7 @@ void launch(cudaStream_t stream, const std::vector<Cost>& costs) {
 
 Untimed::Untimed(int64_t instead_ns) {
   if (depth++ || !is_timed()) return;
-  int64_t outside_ns = left_ns ? processor_ns() - left_ns : 0;
+  int64_t outside_ns = left_ns ? on_host(processor_ns() - left_ns) : 0;
   std::lock_guard lock(mutex);
   now.host_ns += outside_ns + instead_ns;
 }
@@ -173,7 +178,7 @@ void emulator_start_clock(int64_t each_product_ns, int is_hollow) {
 }
 void emulator_spend(int64_t duration_ns) {
   std::lock_guard lock(mutex);
-  now.host_ns += duration_ns;
+  now.host_ns += on_host(duration_ns);
 }
 void emulator_read_clock(Reading* reading) {
   Untimed untimed;

@@ -288,7 +288,7 @@ void charged(const OperatorHandle& op, Stack* stack, void run(const OperatorHand
   if (is_nested) return run(op, stack);
   static const auto& products = *new std::set<std::string>{
       "aten::mm", "aten::addmm", "aten::bmm", "aten::_slow_conv2d_forward",
-      "aten::_slow_conv2d_backward"};
+      "aten::convolution_backward"};
   const auto& schema = op.schema();
   const std::string& name = schema.name();
   size_t first = stack->size() - schema.arguments().size(), num_listed = 0, num_bytes = 0, count = 1;

@@ -192,6 +192,13 @@ cudaError_t wait_for_device(int device) {
   return result(sticky_error);
 }
 
+// Gives the whole pages back, which makes private memory zero. Shared memory keeps them.
+cudaError_t zero(char* bytes, size_t num_bytes) {
+  size_t head = -uintptr_t(bytes) % 4096, tail = (num_bytes - head) % 4096;
+  memset(bytes, 0, head), memset(bytes + num_bytes - tail, 0, tail);
+  return madvise(bytes + head, num_bytes - head - tail, MADV_DONTNEED), cudaSuccess;
+}
+
 bool is_reached(const CUevent_st& event) {
   return !event.time || event.time->load() != Clock::time_point();
 }
@@ -355,7 +362,7 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t num_bytes, cudaMe
   charge(stream, {engine, engine == KERNELS ? 2 * num_bytes : num_bytes});
   if (engine != KERNELS) count_copy(block_of(from) && block_of(to));
   if (!block_of(to)) drain(stream);
-  if (is_hollow(num_bytes)) return cudaSuccess;
+  if (is_hollow(num_bytes)) return engine == TO_HOST ? zero((char*)to, num_bytes) : cudaSuccess;
   if (!block_of(from) && !is_idle(stream)) {
     std::string staged((const char*)from, num_bytes);
     return enqueue(stream, [=] { staged.copy(bytes_of(to), num_bytes); });

@@ -1,0 +1,197 @@
+"""The training that gpu_idle.py measures. Its tensors have their real sizes, but are hollow.
+
+No step of the script waits for the GPU. Each rank reads the emulator's clock before each step, and
+writes all readings to a file at the end.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from types import SimpleNamespace
+
+import gpu_emulator
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+parser = argparse.ArgumentParser()
+parser.add_argument("model", choices=("resnet", "1b", "llama"))
+parser.add_argument("--out", type=Path, required=True)
+parser.add_argument("--steps", type=int, required=True)
+parser.add_argument("--shards", type=int, required=True)
+parser.add_argument("--optimizer", required=True)
+parser.add_argument("--step-s", type=float, help="for torchrun, which finds --product-s from it")
+parser.add_argument("--product-s", type=float, default=0.0)
+parser.add_argument("--copies", type=int, nargs="+", help="the steps of the memory checkpoints")
+args = parser.parse_args()
+
+SAMPLES = range(1_000_000)
+clock = gpu_emulator.Clock()
+facts = {"product_s": args.product_s, "readings": [], "copies": [], "interval": 0}
+
+
+# ---------------------------------------------------------------- the models
+
+
+def convolution(num_in: int, num_out: int, size: int, stride: int = 1) -> list[nn.Module]:
+    layer = nn.Conv2d(num_in, num_out, size, stride, size // 2, bias=False)
+    return [layer, nn.BatchNorm2d(num_out)]
+
+
+class Bottleneck(nn.Module):
+    def __init__(self, num_in: int, width: int, stride: int) -> None:
+        super().__init__()
+        relu, num_out = nn.ReLU(inplace=True), 4 * width
+        layers = [*convolution(num_in, width, 1), relu, *convolution(width, width, 3, stride), relu]
+        self.path = nn.Sequential(*layers, *convolution(width, num_out, 1))
+        self.side = None
+        if num_in != num_out:
+            self.side = nn.Sequential(*convolution(num_in, num_out, 1, stride))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.path(x).add_(self.side(x) if self.side else x).relu_()
+
+
+def resnet() -> nn.Sequential:
+    layers, num_in = [*convolution(3, 64, 7, 2), nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1)], 64
+    for width, num_blocks in (64, 3), (128, 4), (256, 6), (512, 3):
+        for index in range(num_blocks):
+            layers.append(Bottleneck(num_in, width, 1 if index or width == 64 else 2))
+            num_in = 4 * width
+    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(num_in, 1000))
+
+
+# The emulator has no cuDNN, and torch cannot tell the shapes of its own convolution.
+@torch.library.impl("aten::_slow_conv2d_forward", "Meta")
+def _(x, weight, size, bias, stride, padding):
+    return x.new_empty(len(x), len(weight), *[x.shape[2] // stride[0]] * 2)
+
+
+class DecoderLayer(nn.Module):
+    """Has the tensors of a layer of Llama. A few kernels stand in for its fused attention."""
+
+    def __init__(self, width: int, hidden: int) -> None:
+        super().__init__()
+        self.query, self.key, self.value, self.out, self.gate, self.up = (
+            nn.Linear(width, size, bias=False)
+            for size in (width, width // 4, width // 4, width, hidden, hidden)
+        )
+        self.down, self.activation = nn.Linear(hidden, width, bias=False), nn.SiLU()
+        self.norms = nn.ModuleList(nn.LayerNorm(width, bias=False) for _ in range(2))
+
+    def forward(self, x: Tensor) -> Tensor:
+        y = self.norms[0](x)
+        x = x + self.out(self.query(y) * torch.cat([self.key(y), self.value(y)] * 2, 1))
+        y = self.norms[1](x)
+        return x + self.down(self.activation(self.gate(y)) * self.up(y))
+
+
+def llama(num_layers: int, width: int, hidden: int, num_words: int) -> nn.Sequential:
+    layers = [DecoderLayer(width, hidden) for _ in range(num_layers)]
+    head = nn.LayerNorm(width, bias=False), nn.Linear(width, num_words, bias=False)
+    return nn.Sequential(nn.Embedding(num_words, width), *layers, *head)
+
+
+def build(device: torch.device) -> dict:
+    clock.start(args.product_s, is_hollow=True)
+    # Each of the two ranks gets as many bytes as one of `--shards` ranks would have.
+    sizes = (size // math.isqrt(args.shards // 2) for size in (4096, 14336, 128256))
+    with device:
+        if args.model == "resnet":
+            model = resnet()
+        else:
+            model = llama(32, *sizes) if args.model == "llama" else llama(16, 2048, 7168, 32000)
+    for tensor in model.state_dict().values():
+        tensor.zero_()  # as after a broadcast through hollow memory
+    if args.model == "llama":
+        for module in (*model[1:-2], model):
+            fully_shard(module, mp_policy=MixedPrecisionPolicy(torch.bfloat16, torch.float32))
+    else:
+        model = DistributedDataParallel(model)
+    if args.model == "resnet":
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.9, **{args.optimizer: True})
+        for param in model.parameters():  # a skipped kernel would leave them uninitialised
+            optimizer.state[param]["momentum_buffer"] = torch.zeros_like(param)
+    else:
+        optimizer = torch.optim.AdamW(model.parameters(), **{args.optimizer: True})
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+    return {"model": model, "optimizer": optimizer, "scheduler": scheduler}
+
+
+# ---------------------------------------------------------------- the training
+
+
+def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -> None:
+    shape, dtype = ((32, 3, 224, 224), None) if args.model == "resnet" else (4096, torch.int64)
+    inputs, readings = torch.zeros(shape, dtype=dtype, device=device), facts["readings"]
+    for step, _ in enumerate(loader):
+        readings.append(clock.read())
+        if step == 3 and args.step_s:  # the products get the time that the other kernels leave
+            last = {name: value - readings[-2][name] for name, value in readings[-1].items()}
+            facts["product_s"] = (args.step_s - last["kernels_ns"] / 1e9) / last["num_products"]
+            assert facts["product_s"] > 0
+            clock.start(facts["product_s"], is_hollow=True)
+        if step == args.steps:
+            break
+        model(inputs).square().mean().backward()
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+    (args.out / f"rank-{dist.get_rank()}.json").write_text(json.dumps(facts))
+
+
+def adapt_checkpoints() -> None:
+    """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
+    from resilient.state.keeping import memory
+    from resilient.state.places import memory_checkpoint as module
+
+    def work_s() -> float:
+        reading = clock.read()
+        return (reading["host_ns"] - reading["blocked_ns"]) / 1e9
+
+    def schedule(self, step, *more, below=module.MemoryCheckpoints._schedule) -> None:
+        below(self, step, *more)
+        facts["copies"].append(step)
+        facts["interval"] = self._interval
+        self._next = next((later for later in args.copies if later > step), 2 * args.steps)
+
+    def copy(self, gate, below=module._Copy._run) -> None:
+        below(self, gate)
+        clock.spend(time.thread_time())  # as if this thread had always held the GIL
+
+    times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9, "thread_time": work_s}
+    module.time = memory.time = SimpleNamespace(**vars(time) | times)
+    module.MemoryCheckpoints._schedule, module._Copy._run = schedule, copy
+    module._ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
+    module._SMALL_BYTES, module.free_memory_bytes = math.inf, lambda: math.inf
+    allocate = os.posix_fallocate
+    os.posix_fallocate = lambda fd, start, num_bytes: allocate(fd, start + num_bytes - 1, 1)
+
+
+def run_managed(job) -> None:
+    objects = build(job.device) | {"loader": job.loader(SAMPLES, batch_size=1)}
+    job.protect(**objects)
+    for _ in job.epochs(1):
+        train(job.device, **objects)
+        return
+
+
+if args.step_s:
+    torch.cuda.set_device(gpu := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
+    dist.init_process_group("nccl")
+    train(gpu, **build(gpu), loader=DataLoader(SAMPLES))
+    dist.destroy_process_group()
+else:
+    import resilient
+
+    adapt_checkpoints()
+    resilient.train(run_managed)()
