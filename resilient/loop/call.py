@@ -55,7 +55,7 @@ from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.setup.loop_changes import LoopChanges
-from resilient.state.gather import group_of, make_own_group
+from resilient.state.gather import make_own_group, maxima, reduce_words
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
@@ -66,7 +66,7 @@ from resilient.state.objects.walk import ATOMS
 from resilient.state.places.checkpoint_reader import newest_objects
 from resilient.state.small.rng import Generators, seed_rank
 from resilient.stderr import say
-from resilient.torch_private import ddp, gloo
+from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
 
@@ -780,11 +780,13 @@ class _StopPoll:
     steps, so such a step raises the flag, too.
     """
 
-    SLOW_STEP_S = 1.0
+    SLOW_SHARE = 0.1
+    """A step is slow if it takes more than this part of the grace period."""
 
     def __init__(self, context: ProcessContext, steps: Steps) -> None:
         self._client, self._steps = context.client, steps
         self._step, self._asked_s, self._is_slow = steps.step, time.monotonic(), True
+        self._slow_s = self.SLOW_SHARE * context.grace_s
         self._num_usual = 0  # questions in a row that came one step after a no
         self._client.ask_for_stop_notice(always=True)
         steps.votes.flag = lambda: self._is_slow or self._client.has_stop_notice
@@ -793,12 +795,11 @@ class _StopPoll:
         """Return whether any rank has a notice. Collective."""
         step, now_s = self._steps.step, time.monotonic()
         self._num_usual = self._num_usual + 1 if step == self._step + 1 else 0
-        self._is_slow = now_s - self._asked_s > self.SLOW_STEP_S
+        self._is_slow = now_s - self._asked_s > self._slow_s
         self._step, self._asked_s = step, now_s
         if self._num_usual > 2 and not self._steps.votes.was_flagged:
             return False
-        has_notice = torch.tensor(int(self._client.has_stop_notice), device="cpu")
-        gloo.wait(dist.all_reduce(has_notice, group=group_of(None), async_op=True))
+        (has_notice,) = reduce_words([self._client.has_stop_notice], maxima, None)
         if has_notice:
             self._num_usual = 0
         return bool(has_notice)

@@ -118,7 +118,7 @@ class ProcessContext:
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
         repetitions: the steps that `--verify-every` computes twice.
-        resizing_option, wait_timeout_s: see `WorkerSettings`.
+        resizing_option, wait_timeout_s, grace_s: see `WorkerSettings`.
         abandoned: the futures that `job.wait` has given up, with their services.
     """
 
@@ -146,6 +146,7 @@ class ProcessContext:
     repetitions: Repetitions = field(default_factory=Repetitions)
     resizing_option: str = ""
     wait_timeout_s: float = 0.0
+    grace_s: float = 30.0
     abandoned: WeakKeyDictionary[Future[Any], str] = field(default_factory=WeakKeyDictionary)
 
     @property

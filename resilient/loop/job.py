@@ -463,7 +463,8 @@ class Job:
         """Return whether the job was asked to stop, by SIGTERM or SIGINT on any node.
 
         Call it on all ranks, at the beginning of a step. All of them get the same answer. If steps
-        take less than a second, the call sends no message, and may answer two steps late.
+        take less than a tenth of `--shutdown-timeout`, the call sends no message, and may answer
+        two steps late.
 
         After the first call, a signal no longer interrupts the ranks at once. They have half of
         `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.

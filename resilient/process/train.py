@@ -526,6 +526,7 @@ class _Worker:
             trial=read_trial(),
             resizing_option=settings.resizing_option,
             wait_timeout_s=settings.wait_timeout_s,
+            grace_s=settings.grace_s,
             metrics=MetricsLog(settings.metrics_directory, say),
             node_directory=os.path.dirname(client.handover.directory),
         )

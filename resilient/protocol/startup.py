@@ -78,6 +78,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         keeper_path: see `NodeArenas`.
         checks_finite: a state with NaN or new infinities counts as poisoned.
         wait_timeout_s: the default limit of `job.wait`. 0: there is none.
+        grace_s: the value of `--shutdown-timeout`.
         new_processes: no process calls the train function twice.
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
@@ -92,6 +93,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     keeper_path: str = ""
     checks_finite: bool = False
     wait_timeout_s: float = 0.0
+    grace_s: float = 30.0
     new_processes: bool = False
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()

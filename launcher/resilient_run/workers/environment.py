@@ -139,6 +139,7 @@ def of_settings(
         keeper_path=arenas.keeper_path,
         checks_finite=options.on_nan != "ignore",
         wait_timeout_s=options.config.outage_timeout_s,
+        grace_s=options.config.grace_s,
         new_processes=options.new_processes,
         resizing_option=_resizing_option(options),
         shelf_paths=shelf.paths,

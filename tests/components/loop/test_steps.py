@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from resilient.devices.generation import GenerationContext
 from resilient.errors import Interrupted
-from resilient.loop.call import TrainCall, _StopPoll
+from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.injector import Injector
 from resilient.loop.votes import Votes
@@ -149,7 +149,8 @@ def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeyp
 
 
 def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[int]:
-    process, found, _StopPoll.SLOW_STEP_S = Process(rank, 2), [], slow_step_s if rank else 1e9
+    process, found = Process(rank, 2), []
+    process.context.grace_s = 10 * slow_step_s if rank else 1e9
     with process.enter() as job:
         optimizer = begin_training(job, model := DDP(nn.Linear(4, 4)))
         while job.step < 10:
