@@ -10,7 +10,8 @@ The section "Aborted collectives" in docs/internals/design.md has the whole argu
 
 With NCCL, the device casts the two votes of a step, so the host need not wait (devices/words.py).
 The host casts all other votes, over the runtime's own gloo group. There, the word of a rank that
-enters a section alone cannot meet a collective of the script.
+enters a section alone cannot meet a collective of the script. Gloo gives no wrong values, so these
+votes need no sum. They only compare the words, which takes log2(ranks) rounds of messages.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from __future__ import annotations
 import enum
 import functools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import torch
 import torch.distributed as dist
@@ -30,11 +31,11 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.words import DeviceWords, Word, flags_in, word_of
 from resilient.errors import ConfigError, Interrupted
 from resilient.loop.context import ProcessContext
-from resilient.state.gather import group_of
+from resilient.state.gather import MaximaQueue, group_of
 from resilient.state.threads import start_thread
 from resilient.state.verdict import Verdict
 from resilient.stderr import say
-from resilient.torch_private import gloo, waits
+from resilient.torch_private import waits
 from resilient.torch_private.process_groups import backend_of, is_group_fake
 
 ABORT_WAIT_S = 10.0
@@ -94,7 +95,8 @@ class Votes:
         self._has_voted_in_step = False
         self._num_votes = 0
         self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
-        self._open_sums: list[tuple[Word, torch.Tensor, Any]] = []  # over gloo, with their works
+        self._on_host = MaximaQueue()
+        self._unread: list[Callable[[], Sequence[int]]] = []  # the waits for the votes of the host
         self._places: list[tuple[int, VotePlace]] = []  # of the votes that may still be open
         self._is_closed = threading.Event()
         nccl.coverage.reset()
@@ -102,7 +104,8 @@ class Votes:
     def close(self) -> None:
         """Release the votes, because the generation has ended."""
         self._is_closed.set()
-        self._open_sums.clear()
+        self._unread.clear()
+        self._on_host.close()
 
     # ------------------------------------------------------------ the two votes of a step
 
@@ -116,7 +119,7 @@ class Votes:
         if self._world_size > 1 and not self._has_voted_in_step:
             self._before_step_vote()
             self.settle()
-            self._read_sums()
+            self._read_cast()
             self.was_flagged = self._flags is not None and flags_in(self._flags) > 0
             client = self._context.client
             if may_pause and self.are_on_device and client.paused_generation == self._generation:
@@ -162,7 +165,7 @@ class Votes:
         if not self._has_voters():
             return None
         if self._on_device is None:
-            return self._vote_on_host(place, bool(flag))
+            return torch.tensor(self._vote_on_host(place, bool(flag)), device="cpu")
         self._context.check(self._generation)
         total = None
         if flag is not None:
@@ -219,19 +222,22 @@ class Votes:
         Returns:
             False if a rank has voted although its section has failed.
         """
-        return not (self._has_voters() and flags_in(self._vote_on_host(place)))
+        return not (self._has_voters() and self._vote_on_host(place))
 
     def confirm(self) -> None:
-        """Vote if the collectives of this rank can be wrong without an error."""
+        """Vote if the collectives of this rank can be wrong without an error. In any case, no
+        other rank needs this one for an earlier vote afterwards."""
         if self._needs_confirmation:
             self.wait_for_all()
+        elif self._unread:
+            self.wait_for_cast()
 
     @waits.reported
     def wait_for_cast(self) -> None:
         """Wait until all ranks have cast the votes that this one has cast. After a commit,
         no rank then needs another collective to commit the step, too."""
         self.settle()
-        self._read_sums()
+        self._read_cast()
         if self._needs_confirmation:
             torch.accelerator.synchronize(self._device)
             self._context.client.wait_abort(self._generation, _LINGER_S)
@@ -261,43 +267,41 @@ class Votes:
                     self._cast(place, flag=True, after_device=True)
             raise
 
-    def _vote_on_host(self, place: VotePlace, flag: bool = False) -> torch.Tensor:
-        """Vote over gloo, and return the sum."""
+    def _vote_on_host(self, place: VotePlace, flag: bool = False) -> bool:
+        """Vote over gloo, and return whether any rank has raised its flag."""
         self._context.check(self._generation)
-        total = self._cast(place, flag=flag, after_device=True)
-        self._read_sums()
+        self._cast(place, flag=flag, after_device=True)
+        has_flag = self._read_cast()
         self._places.clear()
         if self._needs_confirmation:
             nccl.coverage.extend(self.verdict)
-        return total
+        return has_flag
 
-    def _cast(
-        self, place: VotePlace, *, flag: bool = False, after_device: bool = False
-    ) -> torch.Tensor:
-        """Vote over gloo without waiting for other ranks, and return the memory for the sum.
+    def _cast(self, place: VotePlace, *, flag: bool = False, after_device: bool = False) -> None:
+        """Vote over gloo without waiting for other ranks.
 
         Args:
             after_device: the rank may have started collectives since its last verdict.
         """
         self.settle()
-        word = self._next_word(place, flag)
+        name = self._next_word(place).all_tokens
         if after_device:
             if self._needs_confirmation:
                 torch.accelerator.synchronize(self._device)
             self._context.check(self._generation)
         is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
-        total = torch.tensor(word.own * is_alive, device="cpu")
-        work = backend_of(group_of(None), "cpu").allreduce([total])
-        self._open_sums.append((word, total, work))
-        return total
+        self._unread.append(self._on_host.start([name, -name, not is_alive, flag]))
 
-    def _read_sums(self) -> None:
-        """Wait for the votes over gloo. A bad one stays, because the script may catch the error."""
-        for word, total, work in self._open_sums:
-            gloo.wait(work)
-            if not word.is_right(int(total)):
+    def _read_cast(self) -> bool:
+        """Wait for the votes over gloo, and return whether the last one has a flag. A bad one
+        stays, because the script may catch the error."""
+        has_flag = 0
+        for wait in self._unread:
+            largest, minus_smallest, is_spoiled, has_flag = wait()
+            if is_spoiled or largest != -minus_smallest:
                 self.leave()
-        self._open_sums.clear()
+        self._unread.clear()
+        return bool(has_flag)
 
     # ------------------------------------------------------------ votes that fail
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import queue
 from collections.abc import Callable, Sequence
-from functools import reduce
+from concurrent.futures import Future
+from functools import partial, reduce
 from typing import Any, TypeVar
 
 import msgspec
@@ -12,13 +14,21 @@ import torch
 import torch.distributed as dist
 
 from resilient.state.encoding import decode, encode
+from resilient.state.threads import start_thread
 from resilient.torch_private import gloo
-from resilient.torch_private.process_groups import is_group_fake, process_groups, timeout_of
+from resilient.torch_private.process_groups import (
+    backend_of,
+    is_group_fake,
+    process_groups,
+    timeout_of,
+)
 
 _Tag = TypeVar("_Tag")
 _OWN_GROUP = "resilient"
 _LENGTH_BYTES, _HEAD_BYTES = 8, 128
-_REDUCE_TAG = 0x72640000
+_REDUCE_TAG, _QUEUE_TAG = 0x72640000, 0x72640001
+_MAX_IN_RING = 3
+"""Up to this number of ranks, a ring is as short as doubling, and needs no thread for its waits."""
 
 Combine = Callable[[Sequence[int], Sequence[int]], Sequence[int]]
 
@@ -64,19 +74,74 @@ def reduce_words(words: Sequence[int], combine: Combine, group: Any) -> Sequence
         combine: its result must depend neither on the order of the ranks nor on repetitions.
     """
     group = group_of(group)
-    rank, size = dist.get_rank(group), dist.get_world_size(group)
-    num_rounds = (size - 1).bit_length()
-    if size - 1 == num_rounds:  # the ring is as short, and needs no thread for its waits
+    if group.size() <= _MAX_IN_RING:
         return reduce(combine, gather_words(words, group), words)
-    for distance in (1 << number for number in range(num_rounds)):
+    return _by_doubling(words, combine, lambda: group, _REDUCE_TAG, gloo.wait_for_message)
+
+
+def _by_doubling(
+    words: Sequence[int],
+    combine: Combine,
+    group: Callable[[], Any],
+    tag: int,
+    wait: Callable[[Any], None],
+) -> Sequence[int]:
+    """Do the rounds of `reduce_words`. A wait that never ends does not keep the group alive."""
+    rank, size = group().rank(), group().size()
+    for distance in (1 << number for number in range((size - 1).bit_length())):
         mine = torch.tensor(words, dtype=torch.int64, device="cpu")
         theirs = mine.clone()
-        receiving = group.recv([theirs], (rank - distance) % size, _REDUCE_TAG)
-        sending = group.send([mine], (rank + distance) % size, _REDUCE_TAG)
-        gloo.wait_for_message(receiving)
-        gloo.wait_for_message(sending)
+        receiving = group().recv([theirs], (rank - distance) % size, tag)
+        sending = group().send([mine], (rank + distance) % size, tag)
+        wait(receiving)
+        wait(sending)
         words = combine(words, theirs.tolist())
     return words
+
+
+class MaximaQueue:
+    """Finds maxima over all ranks like `reduce_words`, one after the other, in the background."""
+
+    def __init__(self) -> None:
+        self._backend: Any = None
+        self._tasks: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+    def start(self, words: Sequence[int]) -> Callable[[], Sequence[int]]:
+        """Give the numbers of this rank, and return a function that waits for the maxima."""
+        backend = backend_of(group_of(None), "cpu")
+        if backend.size() <= _MAX_IN_RING:
+            found = torch.tensor(words, dtype=torch.int64, device="cpu")
+            options = dist.AllreduceOptions()
+            options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
+            return partial(_numbers_after, backend.allreduce([found], options), found)
+        if self._backend is None:
+            start_thread("resilient-maxima", self._run)
+        self._backend = backend
+        done: Future[Sequence[int]] = Future()
+        self._tasks.put((words, done))
+        return partial(gloo.wait_for_thread, done)
+
+    def close(self) -> None:
+        """Release the group, and begin no further round."""
+        self._backend = None
+        self._tasks.put(None)
+
+    def _run(self) -> None:
+        failure = None  # after it, a message could meet one of another task
+        for words, done in iter(self._tasks.get, None):
+            if failure is None:
+                try:
+                    way = lambda: self._backend, _QUEUE_TAG, gloo.plain_wait
+                    done.set_result(_by_doubling(words, maxima, *way))
+                except Exception as error:
+                    failure = RuntimeError(str(error))
+            if failure is not None:
+                done.set_exception(failure)
+
+
+def _numbers_after(work: Any, found: torch.Tensor) -> Sequence[int]:
+    gloo.wait(work)
+    return found.tolist()
 
 
 def is_equal_on_all_ranks(number: int) -> bool:

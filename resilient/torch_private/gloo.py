@@ -394,6 +394,8 @@ def _knock(listener: socket.socket, numbers: range) -> None:
 # ---------------------------------------------------------------- operations that gloo has lost
 
 _wait_below: Any = torch.distributed.Work.wait
+plain_wait: Any = _wait_below
+"""The wait of torch, for a thread that holds up no step, and that an abort may leave behind."""
 _has_lost_operation = False
 """Whether a thread of gloo may still wait for a lost operation of this generation."""
 
@@ -461,7 +463,6 @@ def wait_for_message(work: Any) -> None:
     Raises:
         Interrupted: the generation was aborted.
     """
-    global _has_lost_operation
     done: Future[None] = Future()
 
     def run() -> None:
@@ -472,6 +473,12 @@ def wait_for_message(work: Any) -> None:
             done.set_exception(error)
 
     threading.Thread(target=run, name="resilient-message", daemon=True).start()
+    wait_for_thread(done)
+
+
+def wait_for_thread(done: Future[Any]) -> Any:
+    """Return the result of a thread that waits for single messages; see `wait_for_message`."""
+    global _has_lost_operation
     was_aborting = False
     while not futures.wait([done], _WAIT_SLICE.total_seconds()).done:
         if was_aborting:
@@ -480,6 +487,7 @@ def wait_for_message(work: Any) -> None:
         was_aborting = _is_aborting()
     if (error := done.exception()) is not None:
         raise RuntimeError(str(error))  # the error itself would be in a cycle with this frame
+    return done.result()
 
 
 def forget_lost_operation() -> bool:

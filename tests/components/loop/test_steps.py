@@ -18,11 +18,11 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
 from resilient.devices.generation import GenerationContext
-from resilient.errors import Interrupted
+from resilient.errors import ConfigError, Interrupted
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.injector import Injector
-from resilient.loop.votes import Votes
+from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.state.small.record import record_of
@@ -146,6 +146,28 @@ def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeyp
                 Votes, "wait_for_all", lambda _: found.append(process.has_recorded_its_generator(3))
             )
     assert found[0]
+
+
+def vote_in_each_way(rank: int, world_size: int, gate: Path) -> None:
+    with Process(rank, world_size).enter() as job:
+        votes = job._call.steps.votes
+        if rank == 0:  # the others need it for their rounds, but it never waits for them
+            with suppress(KeyError), votes.voting_at_error(VotePlace.SECTION):
+                raise KeyError
+            gate.touch()
+        else:
+            wait_until(gate.exists, "rank 0 has voted")
+            assert not votes.wait_for_all()
+        torch.distributed.barrier()
+        assert votes.wait_for_all()
+        with pytest.raises((ConfigError, torch.distributed.DistError), match=r"places|a vote"):
+            votes.wait_for_all(VotePlace.SECTION if rank else VotePlace.SECTION_END)
+        torch.distributed.barrier()
+
+
+@pytest.mark.parametrize("world_size", [2, 5])
+def test_each_host_hears_of_the_flag_and_the_place_of_one_rank(tmp_path, world_size):
+    assert not any(run_ranks(tmp_path, world_size, vote_in_each_way, world_size, tmp_path / "gate"))
 
 
 def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[int]:
