@@ -306,6 +306,16 @@ def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) 
     )
 
 
+@needs_gpus(2)
+def test_the_ranks_pause_at_the_first_vote_before_which_all_have_heard(launch: Any, tmp_path: Path):
+    """A host that has not heard may run on behind its gate, and write what it cannot take back."""
+    script = Path(__file__).parents[1] / "jobs/recovery/stopping/stopping_script.py"
+    options = f"--checkpoint-dir={tmp_path / 'disk'}", "--spares=0"
+    run = launch(*options, script=script, arguments=("--how=hears early",), num_ranks=2).wait()
+    steps = [int(path.name.removeprefix("step-")) for path in tmp_path.glob("disk/step-*")]
+    assert (run.code, steps) == (75, [5]), run.text()
+
+
 def test_a_gate_gives_the_bits_of_torch_or_changes_nothing(python: Any) -> None:
     python(
         """

@@ -16,7 +16,8 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from tests.support.waiting import wait_at_gate
+from resilient.protocol import events as ev
+from tests.support.waiting import must_leave, wait_at_gate
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -44,6 +45,7 @@ def main(job: resilient.Job) -> None:
     for _ in job.epochs(2):
         for x in loader:
             step = job.step
+            hear_of_a_pause(job)
             if ARGS.how == "asks" and step == 6:
                 wait_at_gate(job.stop_requested)
             if ARGS.how == "asks" and job.stop_requested():
@@ -79,6 +81,15 @@ def main(job: resilient.Job) -> None:
             return None
     torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
     return None
+
+
+def hear_of_a_pause(job: resilient.Job) -> None:
+    client = job._call.context.client
+    if (ARGS.how, job.rank, job.step) == ("hears early", 0, 3):
+        client.paused_generation = job.generation
+    if (ARGS.how, job.rank, job.step) == ("hears early", 1, 5):
+        client.send(ev.DrainRequested(0))
+        wait_at_gate(lambda: must_leave(job))
 
 
 def note_and_exit(signals: list[int], signum: int) -> None:
