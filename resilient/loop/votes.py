@@ -117,6 +117,8 @@ class Votes:
             may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
         """
         if self._world_size > 1 and not self._has_voted_in_step:
+            if self._has_voters() and self._on_device is not None:
+                self._on_device.follow_all_streams()  # any of them may write to the small state
             self._before_step_vote()
             self.settle()
             self._read_cast()

@@ -12,8 +12,9 @@ original object does.
 
 from __future__ import annotations
 
+import ctypes
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any
 
@@ -23,6 +24,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.torch_private import waits
 from resilient.torch_private.tensors import is_dtensor, is_traceable_wrapper_subclass, local_tensor
 
 Node = Any
@@ -76,6 +78,37 @@ def dtype_of(name: str) -> torch.dtype:
     if not isinstance(dtype, torch.dtype):
         raise CheckpointCorrupt(f"{name!r} is not a dtype")
     return dtype
+
+
+def is_pinned(value: Any) -> bool:
+    """Return whether this is a tensor or an array in host memory to which a GPU may be writing."""
+    if issubclass(type(value), torch.Tensor):
+        local = local_tensor(value)
+        is_dense = local.is_cpu and local.layout is torch.strided
+        return bool(is_dense and torch.cuda.is_initialized() and _has_pinned_memory(local))
+    if issubclass(type(value), numpy.ndarray) and value.size and torch.cuda.is_initialized():
+        first = ctypes.c_char.from_address(value.ctypes.data)
+        return torch.frombuffer(first, dtype=torch.uint8).is_pinned()
+    return False
+
+
+def _has_pinned_memory(tensor: torch.Tensor) -> bool:
+    return not (is_lazy(tensor) or is_traceable_wrapper_subclass(tensor)) and tensor.is_pinned()
+
+
+def wait_if_pinned(values: Iterable[Any]) -> None:
+    """Let a copy with `non_blocking=True` arrive, because the host is about to read these values.
+
+    The GPU cannot read them in place of the host, because the host may write to them next.
+    """
+    if torch.cuda.is_initialized() and any(map(is_pinned, values)):
+        wait_for_gpu()
+
+
+@waits.reported
+def wait_for_gpu() -> None:
+    """Wait for all streams of the current GPU."""
+    torch.cuda.synchronize()
 
 
 def node_of_tensor(tensor: torch.Tensor) -> Node:
@@ -164,6 +197,7 @@ def pack(value: Any, path: str, put: Put) -> Node:
         return node
     if isinstance(value, torch.Tensor):
         check_tensor(value, path)
+        wait_if_pinned([value])
         return [_TENSOR, put(path, value), value.device.type]
     return _pack_rare(value, path, put)
 
@@ -196,6 +230,7 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
         dtype = value.dtype
         if not dtype.hasobject and dtype.fields is None:
             if kind is numpy.ndarray:
+                wait_if_pinned([value])
                 return [_ARRAY, dtype.str, list(value.shape), value.tobytes()]
             if isinstance(value, numpy.generic):
                 return [_NUMPY, dtype.str, value.tobytes()]

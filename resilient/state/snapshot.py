@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from resilient.state.boxes import Box
+from resilient.state.encoding import wait_if_pinned
 from resilient.state.manifest import Entry, Kind, Metadata
 from resilient.state.verdict import Verdict
 from resilient.torch_private.tensors import local_tensor, local_tensors
@@ -180,6 +181,7 @@ class BufferCopies:
             verdict: if it is bad, the last result stays valid, and this one is not.
             is_apart: the last result stays valid, and no later call overwrites this one.
         """
+        wait_if_pinned(filter(attrgetter("is_cpu"), tensors.values()))
         if is_apart:
             return {key: local_of(tensor).clone() for key, tensor in tensors.items()}
         sources = local_tensors(tensors.values())

@@ -105,6 +105,50 @@ def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
 
 
+class Meter:
+    """Its `state_dict()` does not show from which memory the number comes."""
+
+    def __init__(self, last: torch.Tensor) -> None:
+        self.last = last
+
+    def state_dict(self) -> dict:
+        return {"last": self.last[1].item()}
+
+    def load_state_dict(self, state: dict) -> None:
+        self.last[1] = state["last"]
+
+
+def module_with(value: object) -> nn.Module:
+    module = nn.Module()
+    module.last = value
+    return module
+
+
+def both_records_have_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
+    libc, side, start = ctypes.CDLL(None), torch.cuda.Stream(), ResumePoint(ResumeKind.INITIAL, 0)
+    holders = {
+        "tensor": lambda last: resilient.State(last=last),
+        "view": lambda last: [last.numpy()[1:]],
+        "buffer": lambda last: module_with(nn.Buffer(last)),
+        "attribute": module_with,
+        "number": Meter,
+    }
+    for name, hold in holders.items():
+        last, state = torch.zeros(2).pin_memory(), Protected(Page.create())
+        state.protect({name: hold(last)}, resume_point=start, rank=0, world_size=1)
+        writes = [state.commit] if name == "attribute" else [state.commit, state.rank_state.keep]
+        for step, write in enumerate(writes, 5):
+            with torch.cuda.stream(side):
+                value = torch.full((2,), float(step), device="cuda")
+                libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 100_000)
+                last.copy_(value, non_blocking=True)
+            write(step)
+            side.synchronize()
+            last.zero_()
+            state.rank_state.restore(state.live.snapshot(5), state.rank_state.by_step[step])
+            assert last[1] == step, (name, step)
+
+
 def the_device_finds_out_whether_a_gradient_is_carried() -> None:
     rank = Rank()
     gradient = rank.model.weight.grad = torch.zeros(3, device="cuda")

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.gpu
     [
         checks.a_step_does_not_wait_and_its_page_restores_a_new_process,
         checks.a_write_that_the_host_does_not_see_is_restored_and_undone,
+        checks.both_records_have_a_copy_that_is_on_its_way_to_pinned_memory,
         checks.the_device_finds_out_whether_a_gradient_is_carried,
         checks.the_records_are_those_of_a_cpu,
         checks.the_digest_shows_a_parameter_and_a_learning_rate,

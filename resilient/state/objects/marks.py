@@ -24,7 +24,7 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor, nn
 
-from resilient.state.encoding import decode, encode
+from resilient.state.encoding import decode, encode, is_pinned, wait_if_pinned
 from resilient.state.fingerprint import checksums_of, hash_of
 from resilient.state.objects.walk import (
     ATOMS,
@@ -179,6 +179,7 @@ class Mark:
         return [*map(len, views), *chain.from_iterable(views)]
 
     def _read_contents(self) -> list[Any]:
+        wait_if_pinned(self._on_host)
         return [*map(_content_of, self._on_host), *map(_form_of, self._on_device)]
 
     def has_changed(self, *, waits: bool = True) -> bool:
@@ -434,6 +435,15 @@ def has_tensors(value: Any, is_open: Callable[[Any], bool], depth: int = 3) -> b
         return is_open(value) and math.prod(value.shape) > 1
     parts = items_of(value)[:MAX_COMPARED] if depth and is_open(value) else ()
     return any(has_tensors(part, is_open, depth - 1) for part in parts)
+
+
+def has_pinned(value: Any, depth: int = 3) -> bool:
+    """Return whether a value or one of its nearer parts is in pinned memory."""
+    if issubclass(type(value), (Tensor, numpy.ndarray)):
+        return is_pinned(value)
+    is_open = depth and type(value) not in ATOMS and not issubclass(type(value), OPAQUE)
+    parts = items_of(value)[:NUM_SAMPLED] if is_open else ()
+    return any(has_pinned(part, depth - 1) for part in parts)
 
 
 def _sample_of(array: numpy.ndarray) -> bytes:

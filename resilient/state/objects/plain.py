@@ -11,9 +11,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import torch
 from torch import nn
 
 from resilient.errors import ConfigError
+from resilient.state.encoding import wait_for_gpu
+from resilient.state.objects.marks import has_pinned
 from resilient.state.objects.values import fill, is_plain_object
 
 MAX_SMALL_BYTES = 1 << 20
@@ -81,8 +84,15 @@ class StateDict(Fields):
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner
+        self._num_reads, self._has_pinned = 0, False
 
     def read(self) -> dict[str, Any]:
+        # The method may read pinned memory by itself, and its result would not show this.
+        self._num_reads += 1
+        if self._num_reads.bit_count() == 1 and torch.cuda.is_initialized():
+            self._has_pinned |= has_pinned(self._owner)
+        if self._has_pinned:
+            wait_for_gpu()
         return {"": self._owner.state_dict()}
 
     def write(self, values: dict[str, Any]) -> None:

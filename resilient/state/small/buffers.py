@@ -21,7 +21,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from resilient.state.encoding import bytes_or_hole
+from resilient.state.encoding import bytes_or_hole, wait_if_pinned
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.plain import MAX_SMALL_BYTES, Fields
 from resilient.state.small.record import OpenValue, OpenValues, closed_values
@@ -138,6 +138,8 @@ def _content_of(buffers: list[Tensor]) -> bytes | Tensor:
     if not 0 < _size(buffers) <= MAX_SMALL_BYTES:
         return b""
     kinds = set(map(attrgetter("dtype", "device", "ndim"), buffers))
+    if len(kinds) > 1 or buffers[0].is_cpu:
+        wait_if_pinned(buffers)
     if len(kinds) > 1:
         parts = [b.detach().reshape(-1).contiguous().view(torch.uint8) for b in buffers]
         buffers = [part.to(parts[0].device) for part in parts]
