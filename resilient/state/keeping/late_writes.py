@@ -4,7 +4,8 @@ The gate withholds only the update of an optimizer. Such a *late write*, as that
 the weights, would spoil the step to which a bad verdict returns. So a script with late writes waits
 for each verdict instead. Four signs show them:
 
-* Most trained parameters have an untrained twin. An average has this form before it begins.
+* Most trained parameters have an untrained twin. An average has this form before it begins. So has
+  a frozen teacher. Therefore a twin counts only in the first steps of a job, or if it has changed.
 * The version counter of a parameter has moved. Each step looks for this.
 * A checksum has changed, which also shows a write through `.data`. Only a few steps look for this.
 * A return to the step before has failed; see `Protected.state_copies`.
@@ -19,25 +20,35 @@ from typing import Any
 
 from torch import Tensor
 
-from resilient.state.committed import KnownWrites
+from resilient.state.committed import CommittedState, KnownWrites
+from resilient.state.encoding import is_pinned
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import version_of
+
+TWIN_STEPS = 128
+"""A twin that has not changed in this number of steps is taken for frozen, until it changes."""
 
 
 class LateWrites:
     """Looks for the late writes to the parameters of one registry.
 
     Attributes:
-        is_watching: the script has a fused optimizer, and no sign of an average.
+        is_watching: the script has a fused optimizer, and no tensor state in pinned memory. The
+            host reads such state at the commit, so the GPU must have written it by then.
         looks_closely: the step in progress also compares checksums, and waits for the device.
     """
 
     def __init__(self, registry: ProtectedObjects, known: KnownWrites) -> None:
         self._parameters, self._known = registry.parameters, known
         groups = (group for entry in registry.optimizers for group in entry.optimizer.param_groups)
-        self.is_watching = any(group.get("fused") for group in groups) and not has_twins(registry)
+        self.is_watching = any(group.get("fused") for group in groups)
+        self._untrained: dict[str, Tensor] = {}  # only if there are twins
+        if self.is_watching and not known.late and has_twins(registry):
+            trained = _trained_in(registry)
+            self._untrained = {k: p for k, p in self._parameters.items() if k not in trained}
+        self._twins = WriteWatch(self._untrained) if self._untrained else None
         self.looks_closely = False
         self._versions: int | None = None
         self._watch: WriteWatch | None = None
@@ -45,6 +56,18 @@ class LateWrites:
     @property
     def are_expected(self) -> bool:
         return bool(self._known.late) or not self.is_watching
+
+    def are_possible_in(self, step: int) -> bool:
+        """Return whether there is any sign of a late write in this step."""
+        return self.are_expected or (self._twins is not None and step <= TWIN_STEPS)
+
+    def look(self, committed: CommittedState, *, is_first: bool) -> None:
+        """Look for the signs that last, before the first optimizer of a step."""
+        if self.are_expected or not (is_first or self.looks_closely):
+            return
+        self.is_watching = not any(map(is_pinned, committed.tensors().values()))
+        if self._twins is not None and self.looks_closely:
+            self._known.learn(late=bool(self._twins.written(self._untrained)))
 
     def begin(self) -> None:
         """Begin to watch, because an optimizer has ended."""
@@ -60,15 +83,19 @@ class LateWrites:
             self._known.learn(late=has_moved or bool(watch and watch.written(self._parameters)))
 
 
+def _trained_in(registry: ProtectedObjects) -> dict[str, Tensor]:
+    optimized = {name for entry in registry.optimizers for name in entry.names}
+    parameters = registry.parameters.items()
+    return {key: param for key, param in parameters if key in optimized and param.requires_grad}
+
+
 def has_twins(registry: ProtectedObjects) -> bool:
     """Return whether more than half of the trained elements have an untrained counterpart.
 
     In an object without trained parameters, the same shape is enough. Otherwise the numbers in the
     names must be equal, too, so that a frozen layer is no twin of a trained one.
     """
-    optimized = {name for entry in registry.optimizers for name in entry.names}
-    parameters = registry.parameters.items()
-    trained = {key: param for key, param in parameters if key in optimized and param.requires_grad}
+    parameters, trained = registry.parameters.items(), _trained_in(registry)
     owners = set(map(object_of, trained))
 
     def form_of(key: str, param: Tensor) -> Any:

@@ -218,7 +218,7 @@ class LiveState:
         context, committed, late_writes = self._context, self.committed, self._late_writes
         if committed is None or late_writes is None or self.num_commits < FIRST_STEPS:
             return False
-        if late_writes.are_expected or self.known_writes.early or self.keeps_copy:
+        if late_writes.are_possible_in(committed.step) or self.known_writes.early or self.keeps_copy:
             return False
         is_watched = committed.step < context.resume_point.precautions.watch_until
         if is_watched or context.verify_every or context.withholds(committed.step):
@@ -281,6 +281,7 @@ class LiveState:
         looks = self._looks_for_early_writes(committed)
         if self._late_writes is not None:
             self._late_writes.looks_closely = looks
+            self._late_writes.look(committed, is_first=self.num_commits < FIRST_STEPS)
         if looks and not committed.look():
             self.known_writes.learn(early=PARAMETERS)
             if context.rank == 0:  # the other ranks run the same script

@@ -230,3 +230,19 @@ def test_a_rank_gates_only_with_a_checkpoint_and_without_late_writes(habit):
         process.job.commit()
         assert not process.may_gate(steps_in_memory=())
         assert process.may_gate() == (habit is add_frozen_layer)
+
+
+@pytest.mark.parametrize("changes_at", [None, 5, 11])
+def test_a_twin_stops_the_gate_for_good_only_if_it_changes(changes_at, monkeypatch):
+    """The write moves no version counter, and is in no step that compares checksums."""
+    monkeypatch.setattr("resilient.state.keeping.late_writes.TWIN_STEPS", 8)
+    process, gated = GatedProcess(), []
+    add_inner_average(training := Training())
+    with process.train(training):
+        for step in range(3, 19):
+            gated += [step] * process.may_gate()
+            training.step()
+            if step == changes_at:
+                training.model.average[0].weight.data.mul_(0.5)
+            process.job.commit()
+    assert gated == list(range(9, {None: 19, 5: 9, 11: 17}[changes_at]))
