@@ -382,7 +382,8 @@ class Job:
 
         `resilient report --html` draws them. They are written to the log directory of the job. If
         several ranks log the same name, the plot shows the mean. In a step, the call does not wait
-        for a tensor on a GPU. So the values of the last two steps of a killed rank may be missing.
+        for a tensor on a GPU. Call it before `optimizer.step()`, because a fault can make a rank
+        lose the rest of a step that the other ranks complete.
 
         Raises:
             ConfigError: a value is not a number.

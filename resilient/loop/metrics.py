@@ -1,6 +1,10 @@
 """Writes the values of `job.log` to a file. Each process has its own file.
 
-A line waits in the process until its values have left the GPU, and its verdict is good.
+A line waits in the process until its values have left the GPU, and its verdict is good. A thread then
+writes it, because the host may be a step ahead, and a kill would take the line along.
+
+A line with a bad verdict is dropped, also if the job does not repeat its step. It was logged after
+the optimizer, so it may show old weights or the result of an aborted collective.
 """
 
 from __future__ import annotations
@@ -8,9 +12,11 @@ from __future__ import annotations
 import json
 import math
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from resilient.errors import ConfigError
@@ -80,6 +86,8 @@ class LineQueue:
     def __init__(self, log: MetricsLog, page: Page, generation: int, rank: int) -> None:
         self._log, self._page, self._place = log, page, (generation, rank)
         self._lines: deque[_WaitingLine] = deque()
+        self._lock = threading.RLock()
+        self._has_thread = False
 
     def add(self, step: int, values: Mapping[str, Any], verdict: Verdict | None) -> None:
         """Take the present values, without a wait for the device.
@@ -89,8 +97,12 @@ class LineQueue:
         """
         import torch
 
+        from resilient.state.encoding import wait_if_pinned
+        from resilient.state.threads import start_thread
+
+        wait_if_pinned(values.values())
         copies: dict[str, Any] = {}
-        devices = set()
+        devices = {verdict.on_device.device} if verdict and verdict.on_device.is_cuda else set()
         for name, value in values.items():
             is_on_gpu = type(value) in (torch.Tensor, torch.nn.Parameter) and value.is_cuda
             if is_on_gpu and value.numel() == 1 and not (value.is_complex() or value.is_sparse):
@@ -98,11 +110,36 @@ class LineQueue:
                 devices.add(value.device)
             else:
                 copies[name] = math.nan if (number := _number(name, value)) is None else number
-        arrivals = [torch.cuda.current_stream(device).record_event() for device in devices]
-        self._lines.append(_WaitingLine(step, copies, arrivals, verdict))
+        streams = map(torch.cuda.current_stream, devices)
+        arrivals = [stream.record_event(torch.cuda.Event(blocking=True)) for stream in streams]
+        with self._lock:
+            self._lines.append(_WaitingLine(step, copies, arrivals, verdict))
+            if arrivals and not self._has_thread:
+                self._has_thread = True
+                start_thread("resilient-lines", self._write_on_arrival)
+
+    def _write_on_arrival(self) -> None:
+        with suppress(RuntimeError):  # the device has failed, and the training thread will see it
+            while self._wait_for_first():
+                self.write()
+
+    def _wait_for_first(self) -> bool:
+        """Wait until the first line is ready. Return False if there is none."""
+        with self._lock:
+            if not self._lines:
+                self._has_thread = False
+                return False
+            line = self._lines[0]
+        for arrival in line.arrivals:
+            arrival.synchronize()
+        return True
 
     def write(self, *, waits: bool = False) -> None:
         """Write the lines that are ready, or wait for all. Drop those with a bad verdict."""
+        with self._lock:
+            self._write(waits=waits)
+
+    def _write(self, *, waits: bool) -> None:
         while self._lines:
             step, values, arrivals, verdict = self._lines[0]
             is_known = verdict is None or verdict.poll() is not None

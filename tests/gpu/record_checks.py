@@ -6,11 +6,13 @@ import ctypes
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
+from unittest import mock
 
 import torch
 from torch import nn
 
 import resilient
+from resilient.loop.metrics import LineQueue
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordReceiver, RecordSender
@@ -228,3 +230,16 @@ def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
         rank.step(step)
     assert closed_part(sealed)[:2] == live.part_of(snapshot)[:2]
     assert record_of(rank.state.rank_state.by_step[13]) == record_of(rank.page.kept(13))
+
+
+def a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad() -> None:
+    log = mock.MagicMock()
+    lines = LineQueue(log, Page.create(), 0, 0)
+    for step in 1, 2:
+        with stopped_gpu():
+            for is_good in 0, 1:
+                value = torch.full((), is_good, device="cuda")
+                lines.add(step, {"loss": value}, Verdict(value))
+            lines.write()
+        wait_until(lambda step=step: log.log.call_count == step, "the line")
+        log.log.assert_called_with(step, 0, 0, {"loss": 1})
