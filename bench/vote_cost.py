@@ -32,7 +32,7 @@ def measure(rank: int, num_ranks: int, num_steps: int, directory: str) -> None:
     protected = SimpleNamespace(context=SimpleNamespace())
     process = SimpleNamespace(client=NoAgent(), protected=protected, check=lambda _: None)
     place = SimpleNamespace(generation=0, rank=rank, world_size=num_ranks)
-    voter, times_s = Votes(process, place, device, lambda: None), []
+    voter, times_s = Votes(process, place, device, lambda is_gated: None), []
     for _ in range(num_steps):
         time.sleep(0.002)
         dist.barrier()  # as the exchange of the gradients, which ends on all ranks together

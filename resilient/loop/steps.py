@@ -564,11 +564,11 @@ class Steps:
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
 
-    def _keep_rank_state(self) -> None:
+    def _keep_rank_state(self, is_gated: bool) -> None:
         """Record the small state of this rank, because its vote lets others commit the step."""
         self.settle()
         if self.is_protected and self.phase is not StepPhase.HELD:
-            self._protected.rank_state.keep(self._context.step + 1)
+            self._protected.rank_state.keep(self._context.step + 1, is_gated=is_gated)
             self._num_nodes = count_nodes()
 
     def _watch_scalers(self) -> None:

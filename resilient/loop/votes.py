@@ -75,6 +75,7 @@ class Votes:
 
     Args:
         before_step_vote: is called before the vote after which other ranks may commit the step.
+            Its argument says whether the host will go on without the verdict.
     """
 
     def __init__(
@@ -82,7 +83,7 @@ class Votes:
         context: ProcessContext,
         generation_context: GenerationContext,
         device: torch.device,
-        before_step_vote: Callable[[], None],
+        before_step_vote: Callable[[bool], None],
     ) -> None:
         self.verdict: Verdict | None = None
         self.flag: Callable[[], bool] | None = None
@@ -117,9 +118,9 @@ class Votes:
             may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
         """
         if self._world_size > 1 and not self._has_voted_in_step:
-            if self._has_voters() and self._on_device is not None:
-                self._on_device.follow_all_streams()  # any of them may write to the small state
-            self._before_step_vote()
+            if (words := self._on_device if self._has_voters() else None) is not None:
+                words.follow_all_streams()  # any of them may write to the small state
+            self._before_step_vote(is_gated and words is not None)
             self.settle()
             self._read_cast()
             self.was_flagged = self._flags is not None and flags_in(self._flags) > 0

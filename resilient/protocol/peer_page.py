@@ -8,7 +8,7 @@ It runs over their network, which still works if the link for the training is do
 **A record leaves before the vote.** A rank writes the record of a step before it lets other
 ranks commit this step, and it gives the record to the kernel in the same call. So if any rank has
 committed a step, the records of all ranks are on their way, and even the death of all processes of
-a node cannot take them back. Only the values that are still on a GPU follow later; see
+a node cannot take them back. Only in a gated step, the values on a GPU follow later; see
 state/small/record_writer.py.
 
 **A step never waits for the next node.** Nothing is confirmed, and a thread sends what the kernel

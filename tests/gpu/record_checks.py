@@ -63,7 +63,7 @@ class Rank:
         self.model.running_mean += 1
         self.model.num_batches_tracked += 1
         self.stats.count += 1
-        self.state.rank_state.keep(step)
+        self.state.rank_state.keep(step, is_gated=True)
         self.state.context.verdict = Verdict(torch.full((), verdict, device=self.device))
         self.stats.total += step
         self.model.last = self.stats.total * 2
@@ -243,3 +243,12 @@ def a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad() -> None:
             lines.write()
         wait_until(lambda step=step: log.log.call_count == step, "the line")
         log.log.assert_called_with(step, 0, 0, {"loss": 1})
+
+
+def without_a_gate_the_whole_record_leaves_before_the_vote() -> None:
+    rank, libc = Rank(), ctypes.CDLL(None)
+    sender = rank.state.rank_state.writer.sender = mock.Mock()
+    libc.cudaLaunchHostFunc(None, libc.usleep, 300_000)
+    rank.state.rank_state.keep(6)
+    record = record_of(sender.send.call_args.args[2])
+    assert not record.lost and record == record_of(rank.page.kept(6))

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.gpu
         checks.a_lost_node_leaves_the_values_of_the_host_and_names_the_others,
         checks.a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area,
         checks.a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad,
+        checks.without_a_gate_the_whole_record_leaves_before_the_vote,
     ],
 )
 def test_records(python, check):

@@ -379,17 +379,20 @@ class RankState:
 
     # ------------------------------------------------------------ in each step
 
-    def keep(self, step: int, *, is_complete: bool = False) -> None:
+    def keep(self, step: int, *, is_complete: bool = False, is_gated: bool = False) -> None:
         """Write a record for a step that other ranks may commit from now on.
 
         Args:
             is_complete: the script has run all code of the step.
+            is_gated: the host must not wait, so the values on a GPU leave the node later.
         """
         values, _ = self._read_open(with_settings=is_complete)
         draft = self._draft(values, is_complete)
         if not is_complete:
             self._before_vote = draft
         self._store(step, OpenRecord(draft, self.verdict() if is_complete else None))
+        if not is_gated:
+            self.writer.send_open_values()
 
     def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
         """Write the complete record of a step, and return it with the large fields.
@@ -911,7 +914,7 @@ class RankState:
         """Give the modules the buffers of this rank's committed record."""
         for name, buffers in self._buffers().items():
             own = _fields_in(self._committed.values, name)
-            buffers.write({field: load(data) for field, data in own.items()})
+            buffers.write({field: load(data) for field, data in own.items() if data})
 
     def rewind_values(self, snapshot: StateSnapshot) -> None:
         """Set the objects to the committed step, which is that of the snapshot."""

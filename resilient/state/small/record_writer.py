@@ -10,8 +10,9 @@ and then a ticket that it has multiplied by the verdict; see protocol/page.py. T
   vote then serves.
 
 Only the host can send a record. If it needs the device, a thread sends it as soon as its ticket has
-arrived. But the vote does not wait for this thread, and the node may be lost in between. So an
-*outline* leaves before the vote. It has all values of the host, and lists the others as lost.
+arrived. A host that waits for the verdict anyway also waits for this thread, before it votes. But a
+gated vote does not, and the node may be lost in between. So an *outline* leaves before the vote.
+It has all values of the host, and lists the others as lost.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from resilient.state.encoding import encode
 from resilient.state.small.open_record import Delivery, OpenRecord
 from resilient.state.small.record import outline_of
 from resilient.state.threads import start_thread
+from resilient.torch_private import waits
 
 _MIN_MAPPED_BYTES = 1 << 16
 
@@ -72,6 +74,11 @@ class RecordWriter:
                 if self._courier is not None:
                     self._courier.wait_for(step)  # on the peer page, the last record counts
                 self.sender.send(area, step, data)
+
+    def send_open_values(self) -> None:
+        """Wait until the sender has the newest record, if its outline lacks any values."""
+        if self._courier is not None:
+            self._courier.wait_for_values()
 
     def pin(self, step: int, data: bytes, others: Collection[int]) -> None:
         """Write and send a record for a memory checkpoint; see `Page.pin`."""
@@ -156,15 +163,20 @@ class _Courier:
     def __init__(self, sender: RecordSender) -> None:
         self._sender = sender
         self._queue: queue.Queue[tuple[int, int, OpenRecord, OpenRecord] | None] = queue.Queue()
-        self._last_step = -1
+        self._last_step, self._has_open_values = -1, False
         self._thread: threading.Thread = start_thread("resilient-tails", self._run)
 
     def send(self, area: int, step: int, record: OpenRecord, before: OpenRecord) -> None:
         if not record.draft.record.is_complete:
             self._sender.send(area, step, encode(outline_of(record.draft)))
-        self._last_step = step
+        self._last_step, self._has_open_values = step, bool(record.draft.values)
         self._queue.put((area, step, record, before))
 
+    def wait_for_values(self) -> None:
+        if self._has_open_values:
+            self.wait_for(self._last_step)
+
+    @waits.reported
     def wait_for(self, step: int) -> None:
         """Wait until the sender has all records of a step."""
         if step <= self._last_step:
