@@ -1,7 +1,7 @@
 """Writes the values of `job.log` to a file. Each process has its own file.
 
-A line waits in the process until its values have left the GPU, and its verdict is good. A thread then
-writes it, because the host may be a step ahead, and a kill would take the line along.
+A line waits in the process until its values have left the GPU, and its verdict is good. A thread
+then writes it, because the host may be a step ahead, and a kill would take the line along.
 
 A line with a bad verdict is dropped, also if the job does not repeat its step. It was logged after
 the optimizer, so it may show old weights or the result of an aborted collective.

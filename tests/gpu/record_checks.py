@@ -252,3 +252,16 @@ def without_a_gate_the_whole_record_leaves_before_the_vote() -> None:
     rank.state.rank_state.keep(6)
     record = record_of(sender.send.call_args.args[2])
     assert not record.lost and record == record_of(rank.page.kept(6))
+
+
+def the_record_before_a_vote_has_each_buffer_once_and_knows_its_late_change() -> None:
+    model, page = nn.BatchNorm1d(1 << 14, device="cuda"), Page.create()
+    state, start = Protected(page), ResumePoint(ResumeKind.INITIAL, 0)
+    state.protect({"model": model}, resume_point=start, rank=0, world_size=1)
+    state.rank_state.keep(5)
+    model.running_var.data[-1] += 1
+    state.commit(5)
+    state.rank_state.keep(6)
+    torch.cuda.synchronize()
+    (key,) = record_of(page.kept(6)).earlier
+    assert "running_var" in key and len(page.kept(6)) < 3 * model.running_var.nbytes

@@ -164,7 +164,7 @@ MUTANTS = {
     ),
     "a rank does not record its state before others may commit": Mutant(
         "resilient/loop/steps.py",
-        old="self._protected.rank_state.keep(self._context.step + 1)",
+        old="self._protected.rank_state.keep(self._context.step + 1, is_gated=is_gated)",
         new="pass",
         killer=STEPS + "test_a_rank_records_its_state_before_it_votes",
     ),

@@ -218,7 +218,11 @@ class LiveState:
         context, committed, late_writes = self._context, self.committed, self._late_writes
         if committed is None or late_writes is None or self.num_commits < FIRST_STEPS:
             return False
-        if late_writes.are_possible_in(committed.step) or self.known_writes.early or self.keeps_copy:
+        if (
+            late_writes.are_possible_in(committed.step)
+            or self.known_writes.early
+            or self.keeps_copy
+        ):
             return False
         is_watched = committed.step < context.resume_point.precautions.watch_until
         if is_watched or context.verify_every or context.withholds(committed.step):

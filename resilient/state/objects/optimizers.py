@@ -41,6 +41,7 @@ from resilient.state.encoding import (
     pack,
     tensor_of_node,
     unpack,
+    wait_if_pinned,
 )
 from resilient.state.fingerprint import with_checksums
 from resilient.state.manifest import (
@@ -413,6 +414,7 @@ class ProtectedOptimizer(Protectable):
                 if on_device is not None and isinstance(value, Tensor) and not value.is_cpu:
                     on_device.append((self.name, index, key, open_node_of(value)))
                     numbers[key] = None
+            wait_if_pinned(numbers.values())
             self._group_nodes[index] = pack(_as_numbers(numbers), path, _no_tensor)
             self._note_state_in(index, state)
             flat = [

@@ -73,6 +73,7 @@ from resilient.state.small.record import (
     StateDigest,
     Values,
     by_sections,
+    changed_keys_of,
     draft_of,
     open_value_of,
     record_of,
@@ -578,7 +579,7 @@ class RankState:
         )  # fmt: skip
         draft = replace(draft_of(record, values), digests=last.digests)
         if not is_complete:
-            return replace(draft, compared=last.compared)
+            return replace(draft, compared=changed_keys_of(last))
         draft = replace(draft, witnesses=left_out.open_witnesses if left_out else [])
         return draft if self._before_vote is None else with_changes(draft, self._before_vote)
 

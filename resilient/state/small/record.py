@@ -37,6 +37,7 @@ from resilient.state.small.rng import Generators
 _DRAFT = b"\xc1"  # begins a head. MessagePack never uses this byte.
 _HEAD = struct.Struct("<cQ")  # `_DRAFT`, and the length of the encoded draft
 _HOLE = struct.Struct("<QQ")  # its start and its end in the tail
+_MAX_REPEATED_BYTES = 1 << 14  # a smaller hole is copied again, which needs no further kernel
 
 Values = dict[str, bytes]
 """Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
@@ -78,7 +79,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         differing: the keys of the values that have differed between the ranks.
         is_complete: False: the rank was still in the step.
         earlier: for each value or generator that has changed after the vote of the rank, the
-            checksum that it had before. An incomplete record has those of the step before.
+            checksum that it had before. An incomplete record has the keys of the step before.
         num_sections: the number of sections that the rank has ended after the step.
         epoch_start: None outside of the batches of `job.epochs`.
         rank: the place on this mesh for which the record was made.
@@ -183,6 +184,29 @@ def with_changes(draft: Draft, before: Draft) -> Draft:
     first, last = ({key: one.pop(key) for key in keys if key in one} for one in (old, new))
     record = replace(draft.record, earlier=_changes(old, new))
     return replace(draft, record=record, compared=(first, last))
+
+
+def changed_keys_of(draft: Draft) -> tuple[OpenValues, OpenValues]:
+    """Return a `compared` for the next incomplete record, whose reader needs only the keys.
+
+    The device compares the larger buffers, so that one byte takes the place of both values.
+    """
+    first, last = map(dict, draft.compared)
+    for key in first.keys() & last.keys():
+        old, new = _only_hole_of(first[key]), _only_hole_of(last[key])
+        if old is None or new is None or (old.shape, old.device) != (new.shape, new.device):
+            continue
+        if old is new:  # the old value of a constant buffer
+            del first[key], last[key]
+        elif old.nbytes > _MAX_REPEATED_BYTES:
+            has_changed = (old != new).any(0, keepdim=True).view(torch.uint8)
+            first[key], last[key] = encode(b"\0"), OpenValue(has_changed)
+    return first, last
+
+
+def _only_hole_of(value: bytes | OpenValue) -> Tensor | None:
+    hole = value.node[0] if isinstance(value, OpenValue) else None
+    return hole if isinstance(hole, Tensor) else None
 
 
 def with_digest(draft: Draft, step: int, pieces: list[Any]) -> Draft:
