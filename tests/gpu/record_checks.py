@@ -265,3 +265,19 @@ def the_record_before_a_vote_has_each_buffer_once_and_knows_its_late_change() ->
     torch.cuda.synchronize()
     (key,) = record_of(page.kept(6)).earlier
     assert "running_var" in key and len(page.kept(6)) < 3 * model.running_var.nbytes
+
+
+def a_record_follows_a_buffer_to_other_memory() -> None:
+    rank, new = Rank(), Rank(num_steps=0)
+    model = rank.model
+    changes = [
+        lambda: setattr(model, "running_var", model.running_var + 1),
+        lambda: setattr(model.running_var, "data", model.running_var + 1),
+        lambda: model.mask.triu_().t_(),
+    ]
+    for step, change in enumerate(changes, 6):
+        change()
+        rank.step(step)
+        rank.state.settle()
+        new.restore(rank, step, rank.state.rank_state.by_step[step])
+        assert all(map(torch.equal, model.buffers(), new.model.buffers()))

@@ -7,7 +7,8 @@ of such an *alias* would not follow the model after a restore. So the saved stat
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from operator import is_
+from itertools import chain
+from operator import is_, methodcaller
 from typing import Any
 
 from torch import Tensor, nn
@@ -17,6 +18,7 @@ from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import module_buffers, module_dicts, submodules
 
 _ITSELF, _DETACHED, _ID = "<resilient.tensor> ", "<resilient.detached> ", "<resilient.id> "
+_values_of = methodcaller("values")
 _Place = tuple[nn.Module, str]  # a submodule, and the name of its attribute
 
 
@@ -46,7 +48,7 @@ class Aliases:
             self._make_tables()
 
     def _read_buffers(self) -> list[Any]:
-        return [buffer for its in filter(None, self._buffer_dicts) for buffer in its.values()]
+        return list(chain.from_iterable(map(_values_of, filter(None, self._buffer_dicts))))
 
     def _entries_in(self, dicts: Iterable[Any]) -> list[tuple[str, _Place, int, int]]:
         """Return the key, the place, the id and the storage of each tensor of the submodules."""

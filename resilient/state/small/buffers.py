@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterable, Mapping
-from operator import attrgetter, methodcaller
+from contextlib import suppress
+from operator import attrgetter, getitem, methodcaller
 from typing import Any
 
 import torch
@@ -32,6 +33,32 @@ PREFIX = "buffers of "
 """This text and the name of a protected module are the name of its `ModuleBuffers`."""
 
 _OLD = " before"  # ends the name of the old value of a field that was constant
+_SIGNS_OF_MEMORY: Any = methodcaller("const_data_ptr"), attrgetter("nbytes"), Tensor.is_contiguous
+
+
+class _ByteViews:
+    """Views of the small and contiguous fields on the current GPU, which one call copies.
+
+    They keep their memory alive, so no other buffer can get one of their addresses.
+    """
+
+    def __init__(self, fields: Mapping[str, list[Tensor]]) -> None:
+        gpu = torch.cuda.current_device()
+        self._sizes = {
+            field: size
+            for field, buffers in fields.items()
+            if 0 < (size := _size(buffers)) <= MAX_SMALL_BYTES
+            and all(b.get_device() == gpu and b.is_contiguous() for b in buffers)
+            and not any(b.is_conj() or b.is_neg() for b in buffers)
+        }
+        flat = (b.detach().as_strided((b.numel(),), (1,)) for f in self._sizes for b in fields[f])
+        self._views = [buffer.view(torch.uint8) for buffer in flat]
+
+    def read(self) -> dict[str, Tensor]:
+        """Return a hole for each field."""
+        sizes = list(self._sizes.values())
+        holes = torch.cat(self._views).split_with_sizes(sizes) if sizes else ()
+        return dict(zip(self._sizes, holes, strict=True))
 
 
 class ModuleBuffers(Fields):
@@ -54,6 +81,27 @@ class ModuleBuffers(Fields):
         self._constants: dict[str, bytes | Tensor] = {}  # the values of the constant fields
         self._is_sorted = False
         self._large: list[str] = []  # the fields that the last call of `encoded` has left out
+        self._names = [name for name, some in self._places.values() for _ in some]
+        self._owners = [owner for _, some in self._places.values() for owner in some]
+        self._memory: list[Any] = []  # the last result of `_find_memory`
+        self._views: _ByteViews | None = None  # of this memory
+
+    def _find_memory(self) -> list[Any]:
+        """Return where the bytes of all buffers are, or nothing if a buffer is unusual."""
+        with suppress(KeyError, RuntimeError):  # a buffer is deleted, or is sparse
+            found: list[Any] = list(map(getitem, map(module_buffers, self._owners), self._names))
+            if set(map(type, found)) == {Tensor} and any(map(attrgetter("is_cuda"), found)):
+                return [list(map(sign, found)) for sign in _SIGNS_OF_MEMORY]
+        return []
+
+    def _read_at_once(self) -> dict[str, Tensor]:
+        """Return the holes of the usual fields, if the script leaves all buffers in place."""
+        before, self._memory = self._memory, self._find_memory()
+        if not before or before != self._memory:
+            self._views = None
+            return {}
+        self._views = self._views or _ByteViews({f: self._buffers(f) for f in self._places})
+        return self._views.read()
 
     def _buffers(self, field: str) -> list[Tensor]:
         """Return the buffers of a field. They are looked up, because scripts may replace them."""
@@ -104,12 +152,14 @@ class ModuleBuffers(Fields):
     def encoded(self) -> OpenValues:
         """Return each small field that may differ between the ranks, as `dump` encodes bytes."""
         values: OpenValues = {}
-        self._large = []
+        self._large, holes = [], self._read_at_once()
         for field in self._places:
-            now, old = _content_of(buffers := self._buffers(field)), self._constants.get(field)
+            buffers = [] if field in holes else self._buffers(field)
+            now = holes[field] if field in holes else _content_of(buffers)
+            old = self._constants.get(field)
             only_if = None if old is None else (old, now)
             found: OpenValues = {} if old is None else {field + _OLD: OpenValue([old, []], only_if)}
-            if len(now):
+            if field in holes or len(now):
                 found[field] = OpenValue([now, []], only_if)
             elif buffers:
                 self._large.append(field)

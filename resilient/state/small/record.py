@@ -277,11 +277,13 @@ def head_and_tail(draft: Draft) -> tuple[bytes, Tensor]:
         nonlocal size
         if id(hole) not in places:
             places[id(hole)] = msgspec.msgpack.Ext(0, _HOLE.pack(size, size + hole.nbytes))
-            holes.append(hole.to(holes[0].device) if holes else hole)
+            holes.append(hole)
             size += hole.nbytes
         return places[id(hole)]
 
     body = encode(draft, place_of)
+    if len(set(map(Tensor.get_device, holes))) > 1:
+        holes = [hole.to(holes[0].device) for hole in holes]
     if size % 8 or not size:
         holes.append(holes[0].new_zeros(8 - size % 8))
     return _HEAD.pack(_DRAFT, len(body)) + body, torch.cat(holes)
