@@ -12,7 +12,9 @@ import torch
 from torch import nn
 
 import resilient
+from resilient.devices.words import DeviceWords
 from resilient.loop.metrics import LineQueue
+from resilient.loop.votes import Votes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordReceiver, RecordSender
@@ -281,3 +283,16 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
         rank.state.settle()
         new.restore(rank, step, rank.state.rank_state.by_step[step])
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))
+
+
+def the_record_before_a_vote_has_the_write_of_another_stream() -> None:
+    libc, side, total, read = ctypes.CDLL(None), torch.cuda.Stream(), torch.zeros(1).cuda(), []
+    place = mock.Mock(world_size=2)
+    votes = Votes(mock.Mock(), place, total.device, lambda _: read.append(total.clone()))
+    vars(votes).update(_on_device=DeviceWords(total.device), _has_voters=lambda: True)
+    with torch.cuda.stream(side):
+        libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 300_000)
+        total += 1
+    with mock.patch.object(votes, "_vote"):
+        votes.before_optimizer(is_gated=True)
+    assert read == [1]

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.gpu
         checks.without_a_gate_the_whole_record_leaves_before_the_vote,
         checks.the_record_before_a_vote_has_each_buffer_once_and_knows_its_late_change,
         checks.a_record_follows_a_buffer_to_other_memory,
+        checks.the_record_before_a_vote_has_the_write_of_another_stream,
     ],
 )
 def test_records(python, check):
