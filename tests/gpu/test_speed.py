@@ -283,6 +283,7 @@ def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
     assert (run.code, run.generations) == (0, 1), run.text()
     previous_verdict, own_verdict = {"num_old_waits": 1}, {"num_fresh_waits": 1}
     expected = {"fused": previous_verdict, "scaler": previous_verdict, "foreach": own_verdict}
+    expected["zeroed"] = previous_verdict
     for rank in range(2):
         rows = json.loads((tmp_path / f"counts-{rank}.json").read_text())
         # The agreement on a memory checkpoint shows that the runtime's own group is counted.

@@ -19,11 +19,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
+from resilient.loop.call import _StopPoll
 
 KIND, OUT = sys.argv[1:]
 # The gate needs a memory checkpoint, and the job compares its replicas at each power of two.
 COPY_EVERY, STEPS_PER_ROW = 28, 6
-ROWS = [*["start"] * 6, "fused", "scaler", "foreach"]
+ROWS = [*["start"] * 6, "fused", "zeroed", "scaler", "foreach"]
 WAITS = "num_drains", "num_fresh_waits", "num_old_waits", "num_sync_copies"
 
 
@@ -38,8 +39,10 @@ def counts_of(clock) -> Counter:
 
 @resilient.train
 def main(job: resilient.Job) -> None:
+    _StopPoll.SLOW_STEP_S = float("inf")
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 2))
+    model.constant = torch.ones(8, device=job.device)
     model = (fully_shard if KIND == "FSDP2" else DistributedDataParallel)(model.to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), fused=True, capturable=True)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
@@ -62,6 +65,7 @@ def main(job: resilient.Job) -> None:
                 dist.barrier()  # one rank copies for its replicas
             row, before = ROWS[job.step // STEPS_PER_ROW], counts_of(clock)
             optimizer.param_groups[0].update(fused=row != "foreach", foreach=row == "foreach")
+            assert job.step <= COPY_EVERY or not job.stop_requested()
             loss = model(batch.pin_memory().to(job.device, non_blocking=True)).square().mean()
             stats.total += loss.detach()
             if row in ("start", "scaler"):
@@ -72,7 +76,7 @@ def main(job: resilient.Job) -> None:
                 loss.backward()
                 optimizer.step()
             scheduler.step()
-            optimizer.zero_grad()
+            optimizer.zero_grad(set_to_none=row != "zeroed")
 
 
 main()
