@@ -39,7 +39,7 @@ def counts_of(clock) -> Counter:
 
 @resilient.train
 def main(job: resilient.Job) -> None:
-    _StopPoll.SLOW_STEP_S = float("inf")
+    _StopPoll.SLOW_SHARE = float("inf")
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 2))
     model.constant = torch.ones(8, device=job.device)
