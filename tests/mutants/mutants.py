@@ -176,8 +176,8 @@ MUTANTS = {
     ),
     "a step with two updates is committed without the other ranks": Mutant(
         "resilient/loop/steps.py",
-        old="(needs_all=needs_all)",
-        new="()",
+        old="(needs_all=needs_all,",
+        new="(needs_all=False,",
         killer=STEPS + "test_a_step_that_trains_on_after_its_vote_needs_all_ranks[2-offered1]",
     ),
     "the code before the batches changes the modules twice": Mutant(
