@@ -239,7 +239,9 @@ class Lives:
         return register(address, *args)
 
     def _unpin(self, unregister: Callable[..., Any], address: int) -> Any:
-        self._pinned.discard(address)
+        if address not in self._pinned:
+            return 0  # the end of its life has come before the finalizer
+        self._pinned.remove(address)
         return unregister(address)
 
     def _leave_arenas(self) -> None:
@@ -254,7 +256,7 @@ class Lives:
         self._leave_arenas()
         while self._pinned:
             torch.cuda.synchronize()
-            torch.cuda.cudart().cudaHostUnregister(self._pinned.pop())
+            torch.cuda.cudart().cudaHostUnregister(min(self._pinned))
         while self._memories:
             self._memories.pop().close()
         while self._clients:

@@ -91,6 +91,8 @@ def main(job: resilient.Job) -> None:
         """Let rank 1 die when the next rank of the ring waits for it on its device."""
         if is_struck(place) and job.rank == 1:
             wait_at_gate((ARGS.out / "launched-2").exists)
+            if job.device.type == "cuda":  # or the others may be stuck in the vote of the commit
+                torch.cuda.synchronize()
             os.kill(os.getpid(), signal.SIGKILL)
 
     def read(place: str, result: torch.Tensor, expected: float) -> float:
