@@ -179,7 +179,7 @@ def main() -> int:
     add("--kills", type=int, default=100, help="without the second kills of some faults")
     add("--seed", type=int, default=SEED)
     add("--habits", nargs="+", default=HABITS, help="kinds of jobs, such as 'fsdp arena'")
-    add("--mutant", default="", choices=("vote", "gate", "ticket"), help="leave this out")
+    add("--mutant", default="", choices=("vote", "gate", "ticket", "seal"), help="leave this out")
     add("--jobs", type=int, default=2, help="at a time")
     add("--logs", type=Path, default=ROOT / "build" / "kills", help="for the jobs that are wrong")
     options = parser.parse_args()

@@ -25,6 +25,7 @@ from resilient.devices.words import DeviceWords, Word
 from resilient.patches import around, patch
 from resilient.process.agent_client import AgentClient
 from resilient.state.keeping.live import LiveState
+from resilient.state.places.arena import Arena
 from resilient.state.small.record_writer import RecordWriter
 from resilient.state.verdict import Verdict
 from tests.gpu.kills.orders import (
@@ -73,6 +74,7 @@ MUTANTS = {
     "vote": (DeviceWords, "add_up", _trust_own_word),
     "gate": (Gate, "attach", lambda *_: None),
     "ticket": (RecordWriter, "_deliver", _ignore_verdict),
+    "seal": (Arena, "_send_ticket", lambda send, arena, side, _: send(arena, side, None)),
 }
 """The patches that take one part of the protocol away."""
 

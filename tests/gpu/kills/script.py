@@ -6,7 +6,7 @@ The habits add the rest:
     fsdp         FSDP2 in place of DDP
     arena        a weight that is large enough to stay on its own pages in an arena
     foreach      an AdamW that is not fused
-    sgd          fused SGD with momentum
+    sgd          fused SGD with momentum, which torch does not support with FSDP2
     kept         the job keeps the script's loader
     accumulate   two batches in each step, and clipping
     scaler       a `GradScaler`, with an overflow in some steps

@@ -71,6 +71,12 @@ def test_a_ticket_without_the_verdict_lets_a_wrong_record_count(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_seal_without_the_verdict_lets_a_wrong_shard_count(tmp_path):
+    result = in_windows(tmp_path, "fsdp arena", "bad on the victim", mutant="seal")
+    assert "the state is inconsistent" in result.error, result  # Adam has counted a step too few
+
+
+@pytest.mark.slow
 def test_a_missing_gate_costs_steps_but_no_bit(tmp_path):
     result = in_windows(tmp_path, "ddp", "ahead", mutant="gate")
     assert not result.wrong and not result.error and result.resumed == [0, COPY_EVERY], result
