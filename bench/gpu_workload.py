@@ -142,7 +142,7 @@ def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -
             clock.start(facts["product_s"], is_hollow=True)
         if step == args.steps:
             break
-        model(inputs).square().mean().backward()
+        model(inputs).square().sum().backward()  # the gradient of a mean would not be hollow
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
