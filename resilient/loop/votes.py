@@ -107,6 +107,7 @@ class Votes:
         self._is_closed.set()
         self._unread.clear()
         self._on_host.close()
+        self._on_device = self.verdict = None  # they have memory on the GPU
 
     # ------------------------------------------------------------ the two votes of a step
 

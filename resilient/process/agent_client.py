@@ -504,6 +504,8 @@ class AgentClient:
                 self._aborting = True
                 if self._at_abort is not None:
                     self._at_abort()
+                if threading.current_thread() not in (self._thread, threading.main_thread()):
+                    os.write(self._wake_write, b"\0")  # the training thread may be blocked
         self._abort_seen.set()
 
     def _abort_round(self) -> None:
