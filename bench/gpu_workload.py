@@ -151,6 +151,7 @@ def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -
 
 def adapt_checkpoints() -> None:
     """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
+    from resilient.devices import step_clock
     from resilient.state.keeping import memory
     from resilient.state.places import memory_checkpoint as module
 
@@ -170,6 +171,7 @@ def adapt_checkpoints() -> None:
 
     times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9, "thread_time": work_s}
     module.time = memory.time = SimpleNamespace(**vars(time) | times)
+    step_clock.time = module.time  # it leaves out steps if they follow each other quickly
     module.MemoryCheckpoints._schedule, module._Copy._run = schedule, copy
     module._ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
     module._SMALL_BYTES, module.free_memory_bytes = math.inf, lambda: math.inf

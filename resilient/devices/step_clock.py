@@ -90,7 +90,7 @@ class StepClock:
             return False
         if self._module is None:
             return True
-        stream = self._module.current_stream(self._device) if stream is None else stream
+        stream = self._module.current_stream(self._device.index) if stream is None else stream
         return stream == self._stream and not is_capturing(self._device)
 
     def end_wait(self) -> None:
@@ -128,7 +128,7 @@ class StepClock:
         waits.observe(self, self._device)
         self._thread, self._next_s = threading.get_ident(), time.monotonic()
         if self._module is not None:
-            self._stream = self._module.current_stream(self._device)
+            self._stream = self._module.current_stream(self._device.index)
         self._mark()
 
     def _publish(self, step: int, ended: _MarkedStep) -> None:

@@ -105,7 +105,7 @@ class DeviceWords:
             _name_fallback(str(error))
             torch.accelerator.synchronize(self._device)
         else:
-            self._all_streams.wait(torch.cuda.current_stream(self._device))
+            self._all_streams.wait(torch.cuda.current_stream(self._device.index))
 
 
 @functools.cache  # each reason is said once

@@ -50,8 +50,10 @@ class CommittedState:
 
     def tensors(self, extent: int = EVERYTHING) -> Tensors:
         """Return NOTHING, the PARAMETERS, or EVERYTHING of the tensor state."""
-        parts = (self.snapshot.parameters, self.snapshot.states)[:extent]
-        return {key: tensor for part in parts for key, tensor in part.items()}
+        tensors: Tensors = {}
+        for part in (self.snapshot.parameters, self.snapshot.states)[:extent]:
+            tensors |= part
+        return tensors
 
     def written(self) -> set[str]:
         """Return the names of the tensors that have other bits than at the commit.

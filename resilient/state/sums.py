@@ -49,17 +49,17 @@ class SumTasks:
 
     def launch(self, addresses: Sequence[int], result: Tensor) -> None:
         """Add the sums to a result of zeros, in the order of the current stream of its GPU."""
-        with torch.cuda.device(device := result.device):
+        with torch.cuda.device(gpu := result.get_device()):
             # Torch does not use this memory again before the GPU has read it.
             pinned = torch.empty(
                 self._table.shape, dtype=torch.int64, device="cpu", pin_memory=True
             )
             table = pinned.numpy()
             table[:], table[:, 0] = self._table, addresses
-            tasks = pinned.to(device, non_blocking=True)
+            tasks = pinned.to(result.device, non_blocking=True)
             values = c_uint64(tasks.data_ptr()), c_uint64(len(table)), c_uint64(result.data_ptr())
             arguments = (c_void_p * 3)(*map(ctypes.addressof, values))
-            stream = c_void_p(torch.cuda.current_stream(device).cuda_stream)
+            stream = c_void_p(torch.cuda.current_stream(gpu).cuda_stream)
             shape = self._num_blocks, 1, 1, _LANES, 1, 1
             cuda_driver.call("cuLaunchKernel", self._kernel, *shape, 0, stream, arguments, None)
 

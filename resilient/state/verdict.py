@@ -28,7 +28,7 @@ class Verdict:
             self._on_host = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
             self._on_host.copy_(on_device, non_blocking=True)
             # In another thread, the end of a `torch.Event` would create a context on GPU 0.
-            self._arrival = torch.cuda.current_stream(on_device.device).record_event()
+            self._arrival = torch.cuda.current_stream(on_device.get_device()).record_event()
 
     def poll(self) -> bool | None:
         """Return whether the verdict is good, or None if the device has not come so far."""

@@ -852,6 +852,7 @@ class _ReadBack:
     ) -> None:
         self._watch, self._data, self._num_bytes = watch or WriteWatch({}), data, num_bytes
         self._watch.fetch()
+        self._views: Tensors = {}
         entries, is_apart = part.manifest.entries, part.manifest.frozen_id and not has_frozen
         self._is_on_cpu = {
             name: tensor.is_cpu
@@ -860,8 +861,18 @@ class _ReadBack:
         }
 
     def copies(self) -> Tensors:
-        """Return the tensors in the slot, as a restore would read them."""
-        return read_image(memoryview(self._data)[: self._num_bytes])[0].tensors
+        """Return the tensors in the slot, as a restore would read them.
+
+        Reading an image takes the GIL from the training. So the result is kept if it has only
+        views, which show each later write to the slot.
+        """
+        if self._views:
+            return self._views
+        part, _ = read_image(memoryview(self._data)[: self._num_bytes])
+        sharded = (entry for entry in part.manifest.entries.values() if entry.axes)
+        if all(len(spans) <= 1 for entry in sharded for spans in entry.spans):  # one box each
+            self._views = part.tensors
+        return part.tensors
 
     def torn(self, copies: Tensors, *, of_cpu: bool) -> set[str]:
         """Return the names of the wrong copies, of the tensors on the CPU or of the other ones."""
@@ -899,9 +910,9 @@ class _Copy:
         self._is_stopped = self._was_torn = False
         self._is_awaited = threading.Event()  # set when the training thread waits for the copy
         self._is_read = threading.Event()  # set when the CPU tensors have been copied
-        self._on_cpu = [pair for pair in pairs if pair[1].device.type == "cpu"]
+        self._on_cpu = [pair for pair in pairs if pair[1].is_cpu]
         self._to_host = ToHost()
-        self._to_host.start([pair for pair in pairs if pair[1].device.type != "cpu"])
+        self._to_host.start([pair for pair in pairs if not pair[1].is_cpu])
         self._is_from_device = len(self._on_cpu) < len(pairs)
         self._thread = start_thread("resilient-memory-checkpoint", self._run, gate)
 

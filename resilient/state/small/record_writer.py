@@ -127,7 +127,7 @@ class RecordWriter:
         assert isinstance(ticket, Tensor)
         words[0].copy_(ticket, non_blocking=True)
         arrival = torch.cuda.Event(blocking=True)  # a thread that waits for it takes no core
-        arrival.record(torch.cuda.current_stream(device))
+        arrival.record(torch.cuda.current_stream(device.index))
         record.delivery = delivery = Delivery(memory, num_bytes, arrival)
         self._deliveries[area] = delivery, weakref.ref(record)
         return area

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import mmap
 import os
 import random
 import signal
@@ -21,10 +22,14 @@ from msgspec.structs import astuple
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import NodeMemory
 from resilient.protocol.setbacks import Setbacks
+from resilient.state.boxes import MeshAxis
 from resilient.state.encoding import encode
+from resilient.state.manifest import Entry, Manifest, Metadata, Scope
+from resilient.state.parts import Part
 from resilient.state.places import memory_checkpoint
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
+from resilient.state.places.part_files import PartImage
 from resilient.state.watch import WriteWatch
 from resilient_run.helpers import peer_checkpoint
 from tests.components.state.writing import part_of
@@ -241,6 +246,23 @@ def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_b
     state = state_of(9)
     begin(other, 9, state)
     assert other._copies[other._role.own]._may_change, "each rank now waits for its copies"
+
+
+@pytest.mark.parametrize("num_boxes", [1, 2])
+def test_an_image_is_read_again_only_if_views_cannot_show_a_late_write(num_boxes):
+    entry = Entry(
+        "parameters", "float32", (8,), (4,), Scope.SHARED, (MeshAxis(0, 2, 0, num_boxes),)
+    )
+    part = Part(Manifest(entries={"a": entry}), Metadata(), {"a": torch.zeros(4)})
+    image = PartImage(part)
+    image.write(data := mmap.mmap(-1, image.num_bytes))
+    check = memory_checkpoint._ReadBack(part, None, data, image.num_bytes, has_frozen=True)
+    early = check.copies()
+    part.tensors["a"].fill_(1)
+    data.seek(0)
+    image.write(data)
+    assert check.copies()["a"].tolist() == [1] * 4
+    assert (check.copies() is early) == (num_boxes == 1)
 
 
 # ---------------------------------------------------------------- shards on several nodes
