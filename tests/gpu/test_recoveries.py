@@ -240,7 +240,8 @@ def test_a_gpu_that_is_too_small_for_nccl_ends_the_job_and_is_not_blamed(launch,
 
 
 def interruptions(count: int) -> list[str]:
-    return [f"--inject=raise:rank=1,step={1 + step}" for step in range(count)]
+    """They begin at step 2, because the record of step 1 is smaller than all later ones."""
+    return [f"--inject=raise:rank=1,step={2 + step}" for step in range(count)]
 
 
 @pytest.mark.parametrize(
