@@ -196,6 +196,7 @@ class BufferCopies:
             self._sets[0].fill(sources, verdict)
         return dict(self._sets[0].copies)
 
+    @torch.inference_mode(False)  # a section may commit in this mode, and later commits write here
     def _allocate(self, tensors: Tensors, sources: list[Tensor]) -> None:
         forms = list(_forms_of(tensors, sources))
         # Memory that does not fit any more is freed first.
@@ -222,6 +223,7 @@ class _CopySet:
                 group.append(copy)
                 positions.append(position)
 
+    @torch.inference_mode(False)
     def doubled(self) -> _CopySet:
         """Return a set that shares only the large copies with this one."""
         copies = self.copies.items()

@@ -16,6 +16,7 @@ A wrong prediction costs time, but never a bit; see state/committed.py.
 from __future__ import annotations
 
 from collections import Counter
+from itertools import filterfalse
 from typing import Any
 
 from torch import Tensor
@@ -72,15 +73,21 @@ class LateWrites:
     def begin(self) -> None:
         """Begin to watch, because an optimizer has ended."""
         if not self.are_expected:
-            self._versions = sum(map(version_of, self._parameters.values()))
+            self._versions = self._read_versions()
             self._watch = WriteWatch(self._parameters) if self.looks_closely else None
 
     def end(self) -> None:
         """Learn from the code since `begin`, because an optimizer or the commit comes next."""
         versions, watch, self._versions, self._watch = self._versions, self._watch, None, None
         if versions is not None:
-            has_moved = versions != sum(map(version_of, self._parameters.values()))
+            has_moved = versions != self._read_versions()
             self._known.learn(late=has_moved or bool(watch and watch.written(self._parameters)))
+
+    def _read_versions(self) -> int:
+        try:
+            return sum(map(version_of, self._parameters.values()))
+        except RuntimeError:  # a tensor from inference mode has no version
+            return sum(map(version_of, filterfalse(Tensor.is_inference, self._parameters.values())))
 
 
 def _trained_in(registry: ProtectedObjects) -> dict[str, Tensor]:

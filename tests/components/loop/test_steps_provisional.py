@@ -119,6 +119,26 @@ def test_the_verdict_decides_with_which_step_a_survivor_continues(is_good, commi
     ]
 
 
+def test_the_first_provisional_commit_may_be_in_inference_mode():
+    process = GatedProcess()
+    with process.train(Training()):
+        process.make_step(is_good=True)
+        with torch.inference_mode(), process.job.section("evaluation"):
+            pass
+        for _ in range(2):
+            process.make_step(is_good=True)
+            process.job.commit()
+        assert process.steps_offered() == [6]
+
+
+def test_a_frozen_module_may_be_created_in_inference_mode():
+    process, training = GatedProcess(), Training()
+    with torch.inference_mode():
+        training.encoder = nn.Linear(2, 3).requires_grad_(False)
+    with process.train(training):
+        assert process.may_gate()
+
+
 def test_a_bad_verdict_after_the_update_leaves_no_step():
     """The script has started a collective after its optimizer."""
     process = GatedProcess()
