@@ -105,10 +105,11 @@ DEV, RUN = ".venv/bin/.[dev]", ".venv/bin/.[demo,etcd]"
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    for name in ("Makefile", "pyproject.toml", "constraints.txt", "multinode_tests/schedulers.mk"):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
+    at_top = "Makefile", "pyproject.toml", "constraints.txt"
+    for name in (*at_top, "multinode_tests/schedulers.mk", "resilient/state/sums.cu"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, tmp_path / name)
-    shutil.copytree(ROOT / "tests/gpu/emulator", tmp_path / "emulator")
+    shutil.copytree(ROOT / "tests/gpu/emulator", tmp_path / "tests/gpu/emulator")
     (tmp_path / "bin").mkdir()
     for name, script in PROGRAMS.items():
         (tmp_path / "bin" / name).write_text(PRELUDE + script)
@@ -155,7 +156,7 @@ def test_the_same_command_repairs_a_set_up(
 def test_the_same_command_repairs_the_emulator(clone: Path, library: str) -> None:
     (clone / "site/torch").mkdir(parents=True)
     (clone / "site/torch/version.py").touch()
-    command = "-C", "emulator", "PYTHON=python3"
+    command = "-C", "tests/gpu/emulator", "PYTHON=python3"
     assert make(clone, *command, STOP=library).returncode == -signal.SIGKILL
     assert make(clone, *command).returncode == 0
     assert (clone / "site/gpu_emulator" / library).read_text() == "whole\n"
