@@ -90,6 +90,7 @@ class _Value(NamedTuple):
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     plan = commands.add_parser(
         "plan",
+        allow_abbrev=False,  # --gpus would mean --gpus-per-node
         help="estimate what failures will cost a job, and how to set it up",
         description="Estimate what failures cost a job under torchrun and under resilient-run. An "
         "option overrides the journal, and the journal overrides the preset. The costs of both "
