@@ -21,7 +21,7 @@ _TOKEN_BITS = 63 - _FLAG_BITS
 
 
 class Word(NamedTuple):
-    """What a rank adds to the sum of a vote, and what the tokens of all ranks add up to."""
+    """The number that a rank adds to the sum of a vote, with the sum of all tokens."""
 
     own: int
     all_tokens: int
