@@ -240,21 +240,20 @@ def test_a_gpu_that_is_too_small_for_nccl_ends_the_job_and_is_not_blamed(launch,
 
 
 def interruptions(count: int) -> list[str]:
-    """They begin at step 2, because the record of step 1 is smaller than all later ones."""
-    return [f"--inject=raise:rank=1,step={2 + step}" for step in range(count)]
+    return [f"--inject=raise:rank=1,step={1 + step}" for step in range(count)]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "count"), [((), 18), slow(("--graph",), 5), slow(("--compile",), 4)], ids=str
+    ("arguments", "count"), [((), 19), slow(("--graph",), 6), slow(("--compile",), 5)], ids=str
 )
 def test_recoveries_take_no_more_memory_and_compile_nothing(launch, unbroken, arguments, count):
-    """The first recoveries still fill caches."""
+    """The first recoveries still fill caches, or keep the smaller record of step 1."""
     options = interruptions(count)
     run = recovered(
         launch, unbroken, *options, arguments=arguments, num_ranks=2, generations=1 + count
     )
     for rank in range(2):
-        _, _, early, *_, last = entries_of(run, rank)
+        _, _, _, early, *_, last = entries_of(run, rank)
         assert abs(last.pop("outside_bytes") - early.pop("outside_bytes")) <= 8 * MIB
         assert last == early
         assert last["num_contexts"] == 1 and "cuda:nccl" in last["backend"]
