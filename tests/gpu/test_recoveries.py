@@ -20,7 +20,6 @@ pytestmark = [pytest.mark.gpu, needs_gpus(2)]
 SABOTAGE = SCRIPT.parent / "faults" / "sabotage_script.py"
 KILL = "--inject=kill:rank=1,step=4"
 MIB = 1 << 20
-COUNTED = ("num_syncs", "to_host_bytes")
 
 
 def on_mesh(launch, parallel: str, num_ranks: int, *options: str, how: tuple = ()) -> Run:
@@ -267,6 +266,7 @@ def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, h
     """The difference between a long and a short run is what the further steps have cost.
 
     Both runs end in the third epoch, because the first and the last step of an epoch cost more.
+    A rank waits only if its GPU is late, so test_speed.py counts the waits on the emulator's clock.
     """
     seen: set[int] = set()
     totals = []
@@ -276,12 +276,10 @@ def test_a_healthy_step_reads_only_buffers_and_a_digest(launch, emulated_gpus, h
         assert job.wait().code == 0
         new = {pid: usage for pid, usage in emulator.usages(emulated_gpus) if pid not in seen}
         seen |= new.keys()
-        totals.append([sum(getattr(its, name) for its in new.values()) for name in COUNTED])
-    per_step = [(long - short) / (2 * 7) for short, long in zip(*totals, strict=True)]
-    num_copies = 2  # the script copies the inputs and the targets
+        totals.append(sum(usage.to_host_bytes for usage in new.values()))
+    per_step = (totals[1] - totals[0]) / (2 * 7)
     num_bytes = 5 * has_batch_norm * (2 * 48 * 4 + 8)  # two tails, with the values to compare
-    assert per_step[0] <= num_copies + 1  # the optimizer is not fused, so it waits for the verdict
-    assert 0 < per_step[1] - num_bytes < 4 * 16 << 10  # each tail has two digests
+    assert 0 < per_step - num_bytes < 4 * 16 << 10  # each tail has two digests
 
 
 # ---------------------------------------------------------------- threads and graphs of a script
