@@ -354,7 +354,7 @@ class TrainCall:
         steps.reached("restoring")
         has_peers = self.generation_context.world_size > 1 and dist.is_initialized()
         if has_peers:
-            make_own_group()
+            steps.connections.add_group(make_own_group)
         steps.votes.confirm()  # the set-up may have used collectives
         steps.sections.name_interrupted()
         self._compare_data()

@@ -238,7 +238,7 @@ class Steps:
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._gate = Gate()
-        self._connections = ConnectionWatch()
+        self.connections = ConnectionWatch()
         self._hooks: list[RemovableHandle] = []
         self._patches = ExitStack()
 
@@ -297,7 +297,7 @@ class Steps:
     @property
     def has_lost_connection(self) -> bool:
         """Whether a connection to another rank has ended in this generation."""
-        return not self._connections.are_open()
+        return not self.connections.are_open()
 
     def check(self) -> None:
         """Check that the generation still runs.
@@ -732,7 +732,7 @@ class Steps:
         caught the error of a collective. Its next collective would then meet another one of the
         other survivors, and gloo ends a process for this. So the rank waits for the abort.
         """
-        if self._connections.has_new_break():
+        if self.connections.has_new_break():
             self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
         if self.rounds is None:
@@ -840,7 +840,7 @@ class Steps:
             self._move(StepPhase.STEPPING)
         context.page.commit_provisionally()
         self._num_uncommitted, self._num_extensions, self._has_prepared = 0, 0, False
-        self._connections.update()
+        self.connections.update()
         self._settle_if_known()
         if not self.has_committed:
             self.has_committed = True

@@ -174,6 +174,17 @@ class ConnectionWatch:
         for fd, _ in self._seen:
             self._first.register(fd, select.POLLRDHUP)
 
+    def add_group(self, make: Callable[[], None]) -> None:
+        """Create a further group of the job, whose connections count among the first ones.
+
+        A process that dies ends its connections one by one, so this group may be the first to fail.
+        """
+        before = _open_connections()
+        make()
+        for fd, inode in _open_connections() - before:
+            self._seen.add((fd, inode))
+            self._first.register(fd, select.POLLRDHUP)
+
     def has_new_break(self) -> bool:
         """Return whether one of the first connections has ended since the last call.
 

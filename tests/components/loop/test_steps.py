@@ -5,6 +5,7 @@ The ranks run real train functions without an agent. So the test decides the ord
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
@@ -12,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -26,6 +28,7 @@ from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.state.small.record import record_of
+from resilient.torch_private import gloo
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 
@@ -229,6 +232,25 @@ def test_a_script_that_catches_the_error_of_an_exchange_cannot_step(tmp_path):
     """It would train with the gradients of a single rank."""
     offered, _ = run_ranks(tmp_path, 2, step_after_a_failed_exchange, tmp_path / "gate")
     assert offered == [1]
+
+
+def break_the_group_of_the_votes(rank: int) -> list[bool]:
+    with Process(rank, 2).enter() as job:
+        before, watch = gloo._open_connections(), job._call.steps.connections
+        job.protect(model=nn.Linear(4, 4))
+        found, own = [watch.has_new_break()], gloo._open_connections() - before
+        dist.barrier()
+        for fd, inode in own if rank == 0 else ():
+            with gloo._duplicate(fd, inode) as connection:
+                connection.shutdown(socket.SHUT_RDWR)
+        found.append(watch.has_new_break())
+        dist.barrier()
+    return found
+
+
+def test_a_script_that_catches_the_error_of_a_vote_leaves_a_sign_of_the_fault(tmp_path):
+    """The default group may still be connected to the rank that dies."""
+    assert run_ranks(tmp_path, 2, break_the_group_of_the_votes)[0] == [False, True]
 
 
 def test_the_code_before_the_batches_changes_the_model_only_once():
