@@ -53,7 +53,6 @@ from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import FirstResult, Rereading
-from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.layout import MeshLayout, choose
 from resilient.protocol.mesh.parallel import Parallel
@@ -67,7 +66,8 @@ from resilient.protocol.model import (
     StateCopy,
     Version,
 )
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.arenas import NodeArenas
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender

@@ -7,8 +7,7 @@ wire.py.
     setbacks.py                       the rate of faults, and the interval of the copies
     wire.py, startup.py               the messages between an agent and its workers
     page.py, peer_page.py             the shared memory with a rank's progress and small state
-    node_memory.py                    the shared memory with the memory checkpoints
-    arenas.py                         the shared memory in which a state outlives its rank
+    node_memory/                      the shared memory in which a state outlives its ranks
 
 Nothing here imports torch.
 """

@@ -21,7 +21,7 @@ ON = "--arena=yes"
 
 SET_UP = """
         from resilient.errors import CheckpointError, CheckpointMissing
-        from resilient.protocol.arenas import NodeArenas
+        from resilient.protocol.node_memory.arenas import NodeArenas
         from resilient.state.places import arena as module
         from resilient_run.workers.gpu_keeper import GpuKeeper
         from tests.components.state.places.test_arena import LABEL, in_killed_process, sealed

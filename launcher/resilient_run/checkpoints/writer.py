@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote.zygote import SignalGroup

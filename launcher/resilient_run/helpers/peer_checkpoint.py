@@ -30,7 +30,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 import numpy as np
 
 from resilient.host_memory import free_memory_bytes
-from resilient.protocol.node_memory import (
+from resilient.protocol.node_memory.checkpoints import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     FrozenPrefix,

@@ -3,7 +3,7 @@
 The zygote starts this process, and no code of the user runs in it. So a checkpoint is completed
 even if all ranks die, and writing it does not compete with the training for the GIL.
 
-The process looks for slots that the ranks have submitted (see resilient/protocol/node_memory.py).
+The process looks for slots that the ranks have submitted (see protocol/node_memory/checkpoints.py).
 It writes each slot in a thread, because the shards of a node should be written at the same time.
 The process has no state of its own. If it is killed, the agent starts a new process, which finds
 the same slots.
@@ -25,7 +25,7 @@ import torch
 
 from resilient.errors import CheckpointError
 from resilient.process_title import set_process_title
-from resilient.protocol.node_memory import MemoryCheckpoint, NodeMemory
+from resilient.protocol.node_memory.checkpoints import MemoryCheckpoint, NodeMemory
 from resilient.state.places import checkpoint_writer
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import SlotContent, read_slot

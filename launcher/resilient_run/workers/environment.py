@@ -7,8 +7,8 @@ from collections.abc import Mapping
 
 from resilient.code.shelf import Shelf
 from resilient.protocol import startup
-from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.model import Member, Plan, Slot
+from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient_run.network import addresses
 from resilient_run.options import Options
 from resilient_run.report import metrics

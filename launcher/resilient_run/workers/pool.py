@@ -30,9 +30,9 @@ from resilient.imports import IMPORTED_AHEAD
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.arenas import NodeArenas
 from resilient.protocol.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.arenas import NodeArenas
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
 from resilient.protocol.startup import CODE_VERSION
@@ -138,7 +138,8 @@ class WorkerPool:
         self._connect = connect
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
-        self._memory, self._arenas = NodeMemory.create(), NodeArenas.create()
+        self._memory = NodeMemory.create(options.num_slots)
+        self._arenas = NodeArenas.create(options.num_slots)
         self._unfit_gpus: set[int] = set()  # by local rank
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
         self.injected = InjectedFaults(options.injections)

@@ -14,7 +14,7 @@ import torch
 from torch import UntypedStorage
 
 from resilient import cuda_driver
-from resilient.protocol.arenas import NodeArenas
+from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.state.blocks.storages import Block, Span, rounded_up, when_freed
 
 _unused: list[tuple[torch.device, int, int, int]] = []

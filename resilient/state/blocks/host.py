@@ -25,14 +25,14 @@ from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from ctypes import c_int, c_int64, c_size_t, c_ulong, c_void_p
 from functools import partial
-from operator import methodcaller
+from operator import attrgetter, methodcaller
 from weakref import WeakSet
 
 import torch
 from torch import UntypedStorage
 
 from resilient.host_memory import free_memory_bytes
-from resilient.protocol.arenas import TICKETS, NodeArenas
+from resilient.protocol.node_memory.arenas import TICKETS, NodeArenas
 from resilient.state.blocks.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.stderr import say
 
@@ -86,13 +86,13 @@ class HostBlock(Block):
         super().leave()
         with _forks.lock:
             if pages := self.shared:
-                _map_at(pages, _ACCESS, mmap.MAP_PRIVATE, self._node.fd, self._position_of(pages))
+                _map_at(pages, _ACCESS, mmap.MAP_PRIVATE, *self._place_of(pages))
                 _advise(pages, _MADV_POPULATE_WRITE)  # this copies each page
                 self.shared = pages[:0]
 
     def share(self, pages: range) -> None:
         """Map the file over these pages of the storage."""
-        fd, position = self._node.fd, self._position_of(pages)
+        fd, position = self._place_of(pages)
         with _forks.lock, ExitStack() as undo:
             new = _map_file(fd, position, len(pages))
             undo.callback(_libc.munmap, new.start, len(new))
@@ -103,6 +103,9 @@ class HostBlock(Block):
 
     def _position_of(self, addresses: range) -> int:
         return self.span.start + addresses.start - self.address
+
+    def _place_of(self, addresses: range) -> tuple[int, int]:
+        return self._node.locate(self._position_of(addresses))
 
 
 def block_beside(node: NodeArenas, after: int, storage: UntypedStorage) -> HostBlock:
@@ -145,7 +148,7 @@ def block_around(node: NodeArenas, after: int, storage: UntypedStorage) -> HostB
 
 def open_block(node: NodeArenas, span: Span) -> HostBlock:
     """Map a block of a dead process. Raise OSError if there are no addresses for it."""
-    pages = _map_file(node.fd, span.pages.start, len(span.pages) * span.page_bytes)
+    pages = _map_file(*node.locate(span.pages.start), len(span.pages) * span.page_bytes)
     block = HostBlock(node, span, pages.start + span.start % span.page_bytes)
     block.shared = pages
     after_last_use(block, _libc.munmap, pages.start, len(pages))
@@ -284,8 +287,8 @@ def _checked(result: int) -> int:
 class _Forks:
     """Gives a child the values that the blocks have at its fork, as private memory would.
 
-    The copy is a file in memory, in which the position of a byte is its address. So the copy needs
-    no further addresses. All children share it while the values stay the same.
+    The copy is a file in memory, which has the blocks in a row. So the copy needs no further
+    addresses. All children share it while the values stay the same.
 
     Attributes:
         blocks: those that belong to this process.
@@ -322,11 +325,11 @@ class _Forks:
 
     def in_child(self) -> None:
         try:
-            for block in self._passing:
+            for pages, position in self._places():
                 if self._copy is None:
-                    _map_at(block.shared, _PROT_NONE, _ANONYMOUS)
+                    _map_at(pages, _PROT_NONE, _ANONYMOUS)
                 else:
-                    _map_at(block.shared, _ACCESS, mmap.MAP_PRIVATE, self._copy, block.shared.start)
+                    _map_at(pages, _ACCESS, mmap.MAP_PRIVATE, self._copy, position)
         except BaseException as error:  # Python would ignore it, and the child would go on
             try:
                 say(f"a forked child ends, because it cannot get its own parameters: {error}")
@@ -341,16 +344,23 @@ class _Forks:
                 self._copy = None
                 os.close(fd)
 
-    def _chunks(self) -> Iterator[range]:
-        for block in self._passing:
-            for offset in range(0, len(block.shared), _CHUNK_BYTES):
-                yield block.shared[offset : offset + _CHUNK_BYTES]
+    def _places(self) -> Iterator[tuple[range, int]]:
+        """Yield the pages of each block that is passed on, with their position in the copy."""
+        position = 0
+        for pages in sorted((block.shared for block in self._passing), key=attrgetter("start")):
+            yield pages, position
+            position += len(pages)
+
+    def _chunks(self) -> Iterator[tuple[range, int]]:
+        for pages, position in self._places():
+            for offset in range(0, len(pages), _CHUNK_BYTES):
+                yield pages[offset : offset + _CHUNK_BYTES], position + offset
 
     def _has_current_copy(self) -> bool:
         if self._copy is None:
             return False
-        for chunk in self._chunks():
-            data = os.pread(self._copy, len(chunk), chunk.start)
+        for chunk, position in self._chunks():
+            data = os.pread(self._copy, len(chunk), position)
             if len(data) < len(chunk) or _libc.memcmp(data, chunk.start, len(chunk)):
                 return False
         return True
@@ -360,8 +370,8 @@ class _Forks:
         if sum(len(block.shared) for block in self._passing) > free_memory_bytes():
             raise OSError("there is not enough memory")
         self._copy = os.memfd_create("resilient-fork", os.MFD_CLOEXEC)
-        for chunk in self._chunks():
-            _write(self._copy, chunk, chunk.start)
+        for chunk, position in self._chunks():
+            _write(self._copy, chunk, position)
 
 
 _forks = _Forks()

@@ -1,4 +1,4 @@
-"""Keeps the part of a rank in memory that outlives its process; see protocol/arenas.py.
+"""Keeps the part of a rank in memory that outlives its process; see protocol/node_memory/arenas.py.
 
 Only a rank without a replica does this. The agent holds the pages of each large storage, at whose
 address the script trains on; see blocks/storages.py. Each commit copies the other tensors into the
@@ -34,8 +34,8 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.protocol.arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.state.blocks import gpu, host, storages
 from resilient.state.blocks.host import HOST
 from resilient.state.blocks.storages import Block, Span, block_of, rounded_up
@@ -175,7 +175,7 @@ class _Arrangement(NamedTuple):
         key: the result of `_key_of` for which it holds.
         is_settled: it was made twice for this key, so no further storage will enter the arena.
         description: the encoded `_Description`.
-        unshared, positions: the host memory that a seal copies, and its places in the file.
+        unshared, offsets: the host memory that a seal copies, and its places in the arena's file.
     """
 
     key: object
@@ -184,7 +184,7 @@ class _Arrangement(NamedTuple):
     work: list[_DeviceWork]
     blocks: list[ref[Block]]
     unshared: list[memoryview]
-    positions: list[int]
+    offsets: list[int]
 
 
 class Arena:
@@ -374,8 +374,10 @@ class Arena:
             work.run(tensors, watch)
         data = encode([known.description, snapshot.step, snapshot.metadata])
         pieces = [*known.unshared, memoryview(data)]
-        positions = [*known.positions, _description_at(index, side)]
-        if sum(map(os.pwrite, repeat(self._node.fd), pieces, positions)) < sum(map(len, pieces)):
+        fd, offset = self._node.locate(_description_at(index, side))
+        if sum(map(os.pwrite, repeat(fd), pieces, [*known.offsets, offset])) < sum(
+            map(len, pieces)
+        ):
             raise OSError("the node has no memory for a seal")
         fields = msgspec.structs.asdict(label)
         del fields["source"]
@@ -419,7 +421,8 @@ class Arena:
         ranges, positions = zip(*(end for block in blocks for end in block.unshared()), strict=True)
         views = list(views_at([private.start for private in ranges], list(map(len, ranges))))
         weak_blocks = [ref(block) for block in blocks]
-        return _Arrangement(key, is_settled, data, all_work, weak_blocks, views, list(positions))
+        offsets = [self._node.locate(position)[1] for position in positions]
+        return _Arrangement(key, is_settled, data, all_work, weak_blocks, views, offsets)
 
     def unseal(self) -> None:
         """Remove the seal, because the tensors are about to change, or are not needed any more."""
@@ -533,9 +536,8 @@ class Arena:
 
     def _map(self, index: int, record: ArenaRecord) -> _Content:
         """Map the arena of a dead process. Raise OSError if this is not possible."""
-        data = os.pread(
-            self._node.fd, record.description_bytes, _description_at(index, record.side)
-        )
+        fd, offset = self._node.locate(_description_at(index, record.side))
+        data = os.pread(fd, record.description_bytes, offset)
         if not data or zlib.crc32(data) != record.description_crc:
             raise OSError("its description is damaged")
         description, step, metadata = decode(data, tuple[_Description, int, Metadata])

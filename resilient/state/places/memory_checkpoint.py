@@ -1,7 +1,7 @@
 """Checkpoints in the memory of the node, for the case that all ranks die at once.
 
 At intervals, the first rank of each shard on a node copies the committed state into memory that
-the agent holds (see resilient/protocol/node_memory.py). A thread makes the copy while the next
+the agent holds (see protocol/node_memory/checkpoints.py). A thread makes the copy while the next
 forward and backward passes run. `wait_for_copies` waits for the end of the copy before anything
 changes the state. A checkpoint on disk also begins as such a copy. The writer process then writes
 the copy to disk.
@@ -41,7 +41,7 @@ from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.host_memory import free_memory_bytes
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
-from resilient.protocol.node_memory import (
+from resilient.protocol.node_memory.checkpoints import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     MemoryCheckpoint,

@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
-from resilient.protocol.node_memory import FrozenPrefix
+from resilient.protocol.node_memory.checkpoints import FrozenPrefix
 from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode

@@ -10,7 +10,7 @@ from torch import nn
 
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.state import finite
 from resilient.state.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.state.places.checkpoint_files import steps_in

@@ -29,7 +29,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
 from resilient.state.objects.nested import with_nested

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.state.manifest import Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part
 from resilient.state.places.checkpoint_files import step_dir, steps_in

@@ -19,8 +19,8 @@ import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.protocol.arenas import NodeArenas, start_of
 from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.arenas import NodeArenas, start_of
 from resilient.state.blocks import host
 from resilient.state.blocks.storages import is_own_memory
 from resilient.state.objects.fills import Fills, Record, take_over

@@ -16,7 +16,7 @@ from torch import nn
 
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.wire import SELF
 from resilient.state.parts import Part
 from resilient.state.places import checkpoint_reader, memory_checkpoint

@@ -20,7 +20,7 @@ import torch
 from msgspec.structs import astuple
 
 from resilient.protocol.model import StateCopy, Version
-from resilient.protocol.node_memory import NodeMemory
+from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
 from resilient.state.encoding import encode

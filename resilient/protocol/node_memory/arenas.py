@@ -1,7 +1,7 @@
 """Memory that the agent of a node holds, and in which its ranks keep the state that they train.
 
-The memory is one sparse file. It is divided into *arenas*, and begins with a record for each of
-them. A record with a *seal* says that the arena has a committed step.
+Each *arena* is a region of this memory (see files.py), and the first region has a record for each
+of them. A record with a *seal* says that the arena has a committed step.
 
 Only the *owner* of an arena writes to it. The owner holds a lock on the record, which the kernel
 releases when no thread of this process can write any more. An arena without an owner is an *orphan*
@@ -18,7 +18,6 @@ the agent holds the file descriptor of each of its pages under the position of t
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import socket
@@ -30,6 +29,7 @@ from itertools import compress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.files import RegionFiles
 
 MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
@@ -41,8 +41,7 @@ REQUEST, DONE = struct.Struct("3q"), b"."
 KEEPER_TIMEOUT_S = 10.0
 
 _LOCK = struct.Struct("hhqqi4x")  # `struct flock` of Linux
-_PUNCH_HOLE = 3
-_libc = ctypes.CDLL(None, use_errno=True)
+_NAME = "resilient-arenas"
 
 
 class ArenaRecord(NamedTuple):
@@ -85,29 +84,33 @@ TICKETS = range(MAX_ARENAS * _PAIR_BYTES, MAX_ARENAS * (_PAIR_BYTES + 16))
 
 
 def start_of(index: int) -> int:
-    """Return the position of an arena in the file."""
+    """Return the position of an arena."""
     return (index + 1) * ARENA_BYTES
 
 
-class NodeArenas:
+class NodeArenas(RegionFiles):
     """The arenas of a node, as one process sees them.
 
-    A process loses its locks when it closes any descriptor of the file. So it must have only one
-    such object, and must not use Python's `mmap`, which duplicates the descriptor.
+    A process loses its locks when it closes any descriptor of the first file. So it must have only
+    one such object, and must not use Python's `mmap`, which duplicates the descriptor.
 
     Attributes:
         keeper_path: the socket of the keeper. "": the arenas have no memory on GPUs.
     """
 
+    REGION_BYTES = ARENA_BYTES
+
     def __init__(self, fd: int, keeper_path: str = "") -> None:
-        self.fd, self.keeper_path = fd, keeper_path
+        super().__init__(fd)
+        self.keeper_path = keeper_path
         self._owned: set[int] = set()
         self._sweeping = threading.Lock()  # the locks of the records do not tell threads apart
 
     @classmethod
-    def create(cls) -> NodeArenas:
-        """Create the empty memory, in the agent."""
-        return cls(os.memfd_create("resilient-arenas", os.MFD_CLOEXEC))
+    def create(cls, num_ranks: int = 1) -> NodeArenas:
+        """Create the empty memory, in the agent. Each of so many ranks may leave an orphan."""
+        (arenas := cls(os.memfd_create(_NAME, os.MFD_CLOEXEC)))._add_files(_NAME, 2 * num_ranks)
+        return arenas
 
     def records(self) -> dict[int, ArenaRecord]:
         """Return the records of the arenas that are not empty, by index."""
@@ -192,10 +195,7 @@ class NodeArenas:
         """Return the memory at these positions. Raise OSError if this system cannot."""
         if start >= end:
             return
-        if _libc.fallocate(
-            self.fd, _PUNCH_HOLE, ctypes.c_int64(start), ctypes.c_int64(end - start)
-        ):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        self.discard(start, end)
         if self.keeper_path:
             with suppress(OSError):  # the agent has ended, or the driver hangs
                 self._ask(FREE, start, end)

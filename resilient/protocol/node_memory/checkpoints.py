@@ -28,6 +28,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.files import RECORDS_BYTES, RegionFiles
 from resilient.protocol.setbacks import CopyInterval
 
 MAX_SHARDS = 128
@@ -36,8 +37,7 @@ MAX_SLOTS = MAX_SHARDS * SLOTS_PER_SHARD
 WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
-_HEADER_BYTES = 1 << 17
-_SLOT_BYTES = 1 << 40  # from slot to slot. The file is sparse: only written parts take memory.
+_NAME = "resilient-checkpoints"
 _INTERVAL_FORMAT = struct.Struct("qddd")
 _RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
@@ -113,25 +113,28 @@ class FrozenPrefix(NamedTuple):
     num_bytes: int = 0
 
 
-class NodeMemory:
-    """The checkpoint memory of a node. The object owns the file descriptor of this memory."""
+class NodeMemory(RegionFiles):
+    """The checkpoint memory of a node. Each slot is a region."""
+
+    REGION_BYTES = 1 << 40
 
     def __init__(self, fd: int) -> None:
-        self.fd = fd
-        self._map = mmap.mmap(fd, _HEADER_BYTES)
+        super().__init__(fd)
+        self._map = mmap.mmap(fd, RECORDS_BYTES)
         self._words = memoryview(self._map).cast("q")
 
     @classmethod
-    def create(cls) -> NodeMemory:
-        """Create the memory, in the agent. It is empty, and takes a few pages."""
-        fd = os.memfd_create("resilient-checkpoints", os.MFD_CLOEXEC)
-        os.ftruncate(fd, _HEADER_BYTES)
-        return cls(fd)
+    def create(cls, num_ranks: int = 1) -> NodeMemory:
+        """Create the memory for so many ranks, in the agent. It is empty, and takes a few pages."""
+        fd = os.memfd_create(_NAME, os.MFD_CLOEXEC)
+        os.ftruncate(fd, RECORDS_BYTES)
+        (memory := cls(fd))._add_files(_NAME, SLOTS_PER_SHARD * num_ranks)
+        return memory
 
     def close(self) -> None:
         self._words.release()
         self._map.close()
-        os.close(self.fd)
+        super().close()
 
     @property
     def interval(self) -> CopyInterval | None:
@@ -146,7 +149,12 @@ class NodeMemory:
 
     def _slots(self) -> range:
         """Return the slots up to the last one that has memory."""
-        return range(-(-(os.fstat(self.fd).st_size - _HEADER_BYTES) // _SLOT_BYTES))
+        sizes = self._map[8 * _RESERVED : 8 * (_RESERVED + MAX_SLOTS)]
+        return range(-(-len(sizes.rstrip(b"\0")) // 8))
+
+    def _place_of(self, slot: int, start: int = 0) -> tuple[int, int]:
+        """Return the descriptor and the offset for a byte of a slot."""
+        return self.locate((slot + 1) * self.REGION_BYTES + start)
 
     def checkpoints(self) -> list[MemoryCheckpoint]:
         """Return the complete checkpoints, newest first."""
@@ -169,39 +177,39 @@ class NodeMemory:
         Raises:
             OSError: there is not enough memory.
         """
-        start = _HEADER_BYTES + slot * _SLOT_BYTES
-        os.posix_fallocate(self.fd, start, num_bytes)
+        fd, offset = self._place_of(slot)
+        os.posix_fallocate(fd, offset, num_bytes)
         self._words[_RESERVED + slot] = max(num_bytes, self.num_reserved_bytes(slot))
-        return mmap.mmap(self.fd, num_bytes, offset=start)
+        return mmap.mmap(fd, num_bytes, offset=offset)
 
     def read(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a checkpoint. What this process writes to the map stays in this process."""
-        start = _HEADER_BYTES + slot * _SLOT_BYTES
-        return mmap.mmap(self.fd, num_bytes, access=mmap.ACCESS_COPY, offset=start)
+        fd, offset = self._place_of(slot)
+        return mmap.mmap(fd, num_bytes, access=mmap.ACCESS_COPY, offset=offset)
 
     def read_into(self, slot: int, start: int, buffer: memoryview) -> None:
         """Fill a buffer from a slot. Raise OSError if the slot is too short."""
-        if os.preadv(self.fd, [buffer], _HEADER_BYTES + slot * _SLOT_BYTES + start) != len(buffer):
+        fd, offset = self._place_of(slot, start)
+        if os.preadv(fd, [buffer], offset) != len(buffer):
             raise OSError("the slot is too short")
 
     def write_bytes(self, slot: int, start: int, data: memoryview) -> None:
         """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
         end = start + len(data)
-        offset = _HEADER_BYTES + slot * _SLOT_BYTES + start
-        if end > _SLOT_BYTES or os.pwrite(self.fd, data, offset) != len(data):
+        fd, offset = self._place_of(slot, start)
+        if end > self.REGION_BYTES or os.pwrite(fd, data, offset) != len(data):
             raise OSError("the slot cannot grow")
         self._words[_RESERVED + slot] = max(end, self.num_reserved_bytes(slot))
 
     def free_except(self, used: Collection[int]) -> None:
         """Return the memory of all other slots to the kernel, unless they are submitted."""
         for slot in set(self._slots()).difference(used, self.submitted()):
-            if num_bytes := self.num_reserved_bytes(slot):
+            if self.num_reserved_bytes(slot):
                 self.erase(slot)
                 self.set_frozen(slot, FrozenPrefix())
-                start = _HEADER_BYTES + slot * _SLOT_BYTES
-                # Some sandboxes do not support this call.
-                with suppress(OSError), mmap.mmap(self.fd, num_bytes, offset=start) as data:
-                    data.madvise(mmap.MADV_REMOVE)
+                start = (slot + 1) * self.REGION_BYTES
+                with suppress(OSError):  # some sandboxes do not support this call
+                    self.discard(start, start + self.REGION_BYTES)
                     self._words[_RESERVED + slot] = 0
 
     def erase(self, slot: int) -> None:
