@@ -152,6 +152,7 @@ def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -
 def adapt_checkpoints() -> None:
     """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
     from resilient.devices import step_clock
+    from resilient.protocol.node_memory import ledger
     from resilient.state.keeping import memory
     from resilient.state.places import memory_checkpoint as module
 
@@ -174,7 +175,7 @@ def adapt_checkpoints() -> None:
     step_clock.time = module.time  # it leaves out steps if they follow each other quickly
     module.MemoryCheckpoints._schedule, module._Copy._run = schedule, copy
     module._ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
-    module._SMALL_BYTES, module.free_memory_bytes = math.inf, lambda: math.inf
+    module._SMALL_BYTES, ledger.retain = math.inf, lambda wishes, room: frozenset(wishes)
     allocate = os.posix_fallocate
     os.posix_fallocate = lambda fd, start, num_bytes: allocate(fd, start + num_bytes - 1, 1)
 

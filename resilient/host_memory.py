@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import mmap
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import psutil
 
 _CGROUP = Path("/sys/fs/cgroup")
+
+SHARE_FOR_A_WHILE = 0.5
+"""The largest part of the free memory that a copy may take if the budget of the node does not know
+it. These are the result of a training, and the state for a new process."""
 
 
 def free_memory_bytes() -> int:
@@ -30,6 +36,14 @@ def total_and_free_bytes() -> tuple[int, int]:
             # The kernel can free the memory of the page cache.
             total, free = limit, min(free, max(0, limit - used + cached))
     return total, free
+
+
+def private_bytes(pid: int | str = "self") -> int:
+    """Return the resident memory of a process that belongs to no file, or 0 if it is unknown."""
+    with suppress(OSError, ValueError):
+        _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
+        return (resident - shared) * mmap.PAGESIZE
+    return 0
 
 
 def _cached(path: Path, prefix: str) -> int:

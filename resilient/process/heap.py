@@ -26,7 +26,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from resilient.host_memory import free_memory_bytes
+from resilient.host_memory import free_memory_bytes, private_bytes
 
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -2, -3, -4
 _KEEPING = {_MMAP_MAX: 0, _TRIM_THRESHOLD: -1}
@@ -38,14 +38,6 @@ size. glibc unmaps an empty one whatever the threshold is, unless the padding is
 _MAX_HUGE_BYTES = 16 << 30
 _CHUNK_BYTES, _MIN_WARM_BYTES = 4 << 20, 64 << 20
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
-
-
-def private_bytes() -> int:
-    """Return the resident memory of this process that belongs to no file, or 0 if it is unknown."""
-    with suppress(OSError):
-        _, resident, shared, *_ = map(int, Path("/proc/self/statm").read_text().split())
-        return (resident - shared) * mmap.PAGESIZE
-    return 0
 
 
 def keep_freed_memory(expected_bytes: int = 0) -> None:

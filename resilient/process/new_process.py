@@ -32,7 +32,7 @@ import msgspec
 
 from resilient.code.loading import CODE
 from resilient.errors import Interrupted
-from resilient.host_memory import free_memory_bytes
+from resilient.host_memory import SHARE_FOR_A_WHILE, free_memory_bytes
 from resilient.loop.context import ProcessContext
 from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
@@ -40,7 +40,6 @@ from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CODE_VERSION
-from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.places.part_files import PartImage, as_tail, read_image, tail_of
 from resilient.state.small.rng import Generators
 from resilient.stderr import say
@@ -139,7 +138,7 @@ def _places_in(fd: int, last_step: int) -> list[tuple[int, int]]:
 def _new_file(num_bytes: int, directory: str) -> BinaryIO:
     """Return a file without a name. It is in memory if all ranks of the node have room there."""
     of_node = num_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    if of_node < MAX_SHARE_OF_MEMORY * free_memory_bytes():
+    if of_node < SHARE_FOR_A_WHILE * free_memory_bytes():
         return open(os.memfd_create("resilient-continuation"), "w+b")
     say(f"the host lacks memory, so {num_bytes >> 20} MiB of state pass through {directory}")
     return tempfile.TemporaryFile(dir=directory)

@@ -34,6 +34,7 @@ from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
 from resilient.devices.streams import side_streams
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.host_memory import private_bytes
 from resilient.loop import sections
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.call import TrainCall
@@ -852,7 +853,7 @@ class _Worker:
     def _settle_heap(self) -> None:
         """Note for a successor how much memory the heap needs."""
         if self._context.protected.live.num_commits <= FIRST_STEPS:
-            self._client.page.set_heap_bytes(heap.private_bytes())
+            self._client.page.set_heap_bytes(private_bytes())
 
     def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""

@@ -367,6 +367,13 @@ class PaceMeasured(Message, frozen=True):
     usual_step_s: float
 
 
+class RoomForSpares(Message, frozen=True):
+    """The memory of a node has room for its spares again, or has none. At first, it has room."""
+
+    node: str
+    has_room: bool
+
+
 class HealthCheckFailed(Message, frozen=True):
     """A health check has failed, so the slot must not get a rank any more."""
 
@@ -526,6 +533,7 @@ Event = (
     | WorkMeasured
     | WorkerSlow
     | PaceMeasured
+    | RoomForSpares
     | HealthCheckFailed
     | HealthRestored
     | HealthNoted

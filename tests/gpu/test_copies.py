@@ -132,6 +132,7 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
 
 def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) -> None:
     tensors, memory = parts_of_a_state(kind), NodeMemory.create()
+    memory.ledger.note_training()
     checkpoints = MemoryCheckpoints(memory, 0, print)
     checkpoints.enter(0, 0, 0, [(0, 0)])
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again

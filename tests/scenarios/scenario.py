@@ -61,6 +61,7 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 way=1 step=36      a kept loader needs this way
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
     fixed w0                     its loader allows no other size
+    room n0                      the node has memory for spares; "none": it has none
 
 A file is complete: an effect that is not listed fails it. `python -m tests.scenarios.scenario
 FILE...` prints files with what happens now; look at every line before you keep it.
@@ -494,6 +495,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         remedy=Remedy[line.options["remedy"].upper()] if "remedy" in line.options else None,
     ),
     "pace": lambda line, _: ev.PaceMeasured(float(line.words[0])),
+    "room": lambda line, _: ev.RoomForSpares(line.words[0], "none" not in line.words),
     "health": lambda line, _: ev.HealthCheckFailed(parse_slot(line.words[0]), "bad"),
     "clean": lambda line, _: ev.HealthRestored(parse_slot(line.words[0])),
     "tested": _tested,

@@ -64,6 +64,7 @@ class Health:
         drain: Callable[[str], None],
         is_idle: Callable[[], bool],
         variables: Callable[[], Mapping[str, str]],
+        budgeted_bytes: Callable[[], int],
     ) -> None:
         """Prepare the checks, which begin with `look`.
 
@@ -75,6 +76,8 @@ class Health:
             drain: makes this node leave the job. It takes the reason.
             is_idle: returns whether nothing of the job uses the GPUs of this node.
             variables: returns the environment of a rank.
+            budgeted_bytes: returns the memory that the node gives up under pressure. It counts as
+                free. It is called in a thread.
         """
         self._options, self._node, self._num_slots = options, options.node, options.num_slots
         self._see, self._say, self._drain = see, say, drain
@@ -87,6 +90,7 @@ class Health:
         self._held: list[ev.HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
         self._is_idle, self._variables = is_idle, variables
+        self._budgeted_bytes = budgeted_bytes
         self._link_problem = ""
         self._long_run: custom_checks.LongChecks | None = None
         self._long_checks: list[Check] = []  # the newest results
@@ -254,6 +258,8 @@ class Health:
         ours = self._processes()
         self._gpus.ask(ours)
         host = read_host(self._options.checkpoint_dir, writes=not self._has_begun)
+        if host.memory_free_bytes is not None:
+            host = replace(host, memory_free_bytes=host.memory_free_bytes + self._budgeted_bytes())
         checks = self._remember("host", judge(host, self._before))
         self._before = host
         left_s = by_s - time.monotonic()

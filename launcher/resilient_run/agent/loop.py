@@ -137,6 +137,7 @@ class Agent:
             drain=lambda why: self.feed(nm.Unfit(why)),
             is_idle=self._is_idle,
             variables=lambda: environment.of_network(options, self.pool.network_variables),
+            budgeted_bytes=lambda: self.pool.memory.ledger.total_bytes,
         )
         self.node_tests = NodeTests(
             options,

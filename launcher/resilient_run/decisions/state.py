@@ -550,6 +550,7 @@ class JobState(Durable, frozen=True):
         parallel: the meshes that the train function allows; None if it asks for none.
         roster: what the members of the plan are doing.
         unranked: living workers without a rank: spares, and replacements that are not ready yet.
+        full_nodes: the nodes whose memory has no room for spares.
         stores: address of the TCPStore of each later generation, as far as it is open.
         cut_off_s: when the last of the unreachable nodes was lost. The waits for these nodes are
             counted from this time.
@@ -570,6 +571,7 @@ class JobState(Durable, frozen=True):
     parallel: Parallel | None = None
     roster: Roster = Roster()
     unranked: Mapping[Worker, WorkerState] = {}
+    full_nodes: frozenset[str] = frozenset()
     stores: Mapping[int, tuple[str, int]] = {}
     cut_off_s: float = -inf
     root_cause: Fault | None = None

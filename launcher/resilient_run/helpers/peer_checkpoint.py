@@ -29,21 +29,20 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 
 import numpy as np
 
-from resilient.host_memory import free_memory_bytes
+from resilient.protocol.node_memory.budget import Use
 from resilient.protocol.node_memory.checkpoints import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     FrozenPrefix,
     MemoryCheckpoint,
     NodeMemory,
+    is_received,
     slots_of,
 )
 
 TIMEOUT_S = 10.0
 """A transfer fails after this time without progress.
 Retries end as long after the first failure, once for each of the two interfaces."""
-MAX_SHARE_OF_MEMORY = 0.5
-"""The largest part of the free memory that the received shards of one step may take."""
 
 _RETRY_S = 0.02
 _MAX_WORLD_SIZE = 1 << 20
@@ -110,15 +109,21 @@ class PeerReceiver:
         # The only connection that may write to each pair of slots. A new connection does not wait
         # for the old one, whose sender may be gone.
         self._owners: dict[range, socket.socket] = {}
-        self._sizes: dict[socket.socket, tuple[int, int]] = {}  # the slot and size of each transfer
 
     def receive(self, connection: socket.socket) -> None:
         """Receive one checkpoint. After an error, the sender sees a closed connection."""
         with connection, suppress(OSError):
             connection.settimeout(TIMEOUT_S)
             connection.sendall(self._store(connection))
-        with self._lock:
-            self._sizes.pop(connection, None)
+
+    def keep_budget(self) -> None:
+        """Free the slots for which the node has no room, once the ranks have erased them."""
+        memory = self._memory
+        if surplus := set(filter(is_received, memory.ledger.surplus())):
+            with self._lock:
+                for slot in surplus:  # this ends the transfers in progress
+                    self._owners.pop(slots_of(slot // SLOTS_PER_SHARD).received, None)
+                memory.free(surplus - {its.slot for its in memory.checkpoints()})
 
     def _store(self, connection: socket.socket) -> bytes:
         memory, record = self._memory, _read(connection, _RECORD.size + _PREFIX.size)
@@ -134,18 +139,14 @@ class PeerReceiver:
         slot = next((slot for slot in pair if slot not in held), None)
         if slot is None:
             raise ConnectionError("the ranks of this node have not erased the older checkpoint yet")
-        with self._lock:
-            # The other shards arrive at the same time, and need their memory, too.
-            self._sizes[connection] = slot, sent.num_bytes
-            sizes = dict(self._sizes.values()).items()
-            needed_bytes = sum(max(size - memory.num_reserved_bytes(at), 0) for at, size in sizes)
-        if needed_bytes and needed_bytes > MAX_SHARE_OF_MEMORY * free_memory_bytes():
+        memory.ledger.wish(Use.RECEIVED, pair, sent.num_bytes)
+        if Use.RECEIVED in memory.ledger.refused():
             return _NO_MEMORY
 
         @contextmanager
         def as_owner() -> Iterator[None]:
             with self._lock:
-                if self._owners[pair] is not connection or sent.generation != memory.generation:
+                if self._owners.get(pair) is not connection or sent.generation != memory.generation:
                     raise ConnectionError("the transfer is out of date")
                 yield
 

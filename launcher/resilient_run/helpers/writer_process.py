@@ -70,6 +70,7 @@ class SlotWriter:
             if select.select(watched, [], [], POLL_S)[0]:
                 has_ended = not self._accept()
             self._memory.heartbeat(os.getpid())
+            self._receiver.keep_budget()
             before, self._sending = self._sending, set(self._memory.unsent())
             for checkpoint in self._sending - before:
                 threading.Thread(target=self._send, args=(checkpoint,), daemon=True).start()

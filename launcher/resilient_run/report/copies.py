@@ -25,6 +25,7 @@ class NodeCopies(Struct, frozen=True):
         disk_step, bucket_step: the newest step that it knows to be there, or 0.
         has_unsealed: one of its arenas has no seal at the moment.
         interval: see `NodeMemory.interval`.
+        shortage: what it has no memory for, and what this costs; or "".
     """
 
     generation: int
@@ -33,6 +34,7 @@ class NodeCopies(Struct, frozen=True):
     has_unsealed: bool = False
     bucket_step: int = 0
     interval: CopyInterval | None = None
+    shortage: str = ""
 
 
 class JobCopies(Struct, frozen=True):
@@ -43,12 +45,14 @@ class JobCopies(Struct, frozen=True):
         setbacks: a text for each kind of fault, which says how many steps its worst case loses.
         silent: the nodes that have not answered. If there are any, nothing else is known.
         interval: a text with the interval that the ranks have chosen, and its reasons; or "".
+        shortage: that of the first node that has one, with the number of further ones; or "".
     """
 
     copies: dict[str, int] = {}
     setbacks: dict[str, str] = {}
     silent: list[str] = []
     interval: str = ""
+    shortage: str = ""
 
 
 class _Held(NamedTuple):
@@ -80,7 +84,16 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     if len(live) < plan.world_size:  # the job starts, or recovers
         return JobCopies(copies)
     interval = _interval_text(plan, known[plan.runs[0].node].interval)
-    return JobCopies(copies, _setbacks(plan, live, arenas, memory, stored), interval=interval)
+    setbacks = _setbacks(plan, live, arenas, memory, stored)
+    return JobCopies(copies, setbacks, interval=interval, shortage=_shortage_text(known))
+
+
+def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
+    short = sorted(node for node, its in nodes.items() if its.shortage)
+    if not short:
+        return ""
+    more = f" and {len(short) - 1} more" if short[1:] else ""
+    return f"node {short[0]}{more}: {nodes[short[0]].shortage}"
 
 
 def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:

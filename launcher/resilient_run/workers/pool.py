@@ -51,6 +51,7 @@ from resilient_run.workers import diagnostics, environment, gpu_keeper, probe, s
 from resilient_run.workers.code_versions import CodeVersions
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.logs import Logs, WorkerLogs
+from resilient_run.workers.memory_budget import MemoryBudget
 from resilient_run.workers.peer_pages import PeerPages
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 from resilient_run.workers.rank_pages import RankPages
@@ -140,6 +141,7 @@ class WorkerPool:
         self._num_failed_connections = 0  # in the newest generation
         self._memory = NodeMemory.create(options.num_slots)
         self._arenas = NodeArenas.create(options.num_slots)
+        self._budget = MemoryBudget(options, self._memory.ledger, zygote, self._see, say)
         self._unfit_gpus: set[int] = set()  # by local rank
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
         self.injected = InjectedFaults(options.injections)
@@ -742,6 +744,7 @@ class WorkerPool:
         process.ready = True
         if not self.managed:
             self.managed = True
+            self._budget.expect_spares(process)
             self.zygote.send(zg.AlwaysKillGroup())
             may_send = ready.parallel is not None and self.options.rendezvous.has_peers
             if self.options.checkpoint_every or may_send:
@@ -754,6 +757,8 @@ class WorkerPool:
     def _on_left(self, left: ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished) -> None:
         if isinstance(left, ev.WorkerFailed) and left.kind is FaultKind.RAISED:
             self._errors[left.worker] = left.error.type_name, left.error.frame
+        if isinstance(left, ev.WorkerFinished):  # a short job may end before the next poll
+            self._budget.poll(self.processes.values())
         self._report_memory_checkpoints()
         self._see(replace(left, persisted_step=self._newest_on_disk(left.persisted_step)))
 
@@ -859,6 +864,8 @@ class WorkerPool:
         self._watch_services()
         self.injected.observe(process.page for process in self.processes.values())
         self.writer.poll()
+        if self.managed:
+            self._budget.poll(self.processes.values())
         if self.plan is not None and not self._trains(self.plan):
             self._report_memory_checkpoints()
 
@@ -946,7 +953,8 @@ class WorkerPool:
         labels = [its for its in labels if its.generation == generation or its.step <= first]
         on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
         has_unsealed = not all(record.is_sealed for record in records)
-        return NodeCopies(generation, labels, on_disk, has_unsealed, interval=self._memory.interval)
+        found = NodeCopies(generation, labels, on_disk, has_unsealed)
+        return replace(found, interval=self._memory.interval, shortage=self._budget.shortage)
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

@@ -23,17 +23,17 @@ import os
 import struct
 import time
 import zlib
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.files import RECORDS_BYTES, RegionFiles
+from resilient.protocol.node_memory.ledger import MAX_SLOTS, NUM_WORDS, Ledger
 from resilient.protocol.setbacks import CopyInterval
 
-MAX_SHARDS = 128
 SLOTS_PER_SHARD = 5
-MAX_SLOTS = MAX_SHARDS * SLOTS_PER_SHARD
+MAX_SHARDS = MAX_SLOTS // SLOTS_PER_SHARD
 WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
@@ -41,12 +41,14 @@ _NAME = "resilient-checkpoints"
 _INTERVAL_FORMAT = struct.Struct("qddd")
 _RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
-# Indexes of the words in the header. Single words are followed by arrays, which have one entry for
-# each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
-_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERVAL = range(7)
+# Indexes of the words that follow the ledger. Single words are followed by arrays, which have one
+# entry for each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
+_PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERVAL = (
+    NUM_WORDS + index for index in range(7)
+)
 _ARRAYS = _INTERVAL + len(CopyInterval._fields)
-_SUBMITTED, _RESERVED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
-    _ARRAYS + index * MAX_SLOTS for index in range(8)
+_SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
+    _ARRAYS + index * MAX_SLOTS for index in range(7)
 )
 
 
@@ -71,6 +73,11 @@ def slots_of(index: int) -> ShardSlots:
     """Return the slots for the shard with this position among the shards of its node."""
     slots = range(index * SLOTS_PER_SHARD, (index + 1) * SLOTS_PER_SHARD)
     return ShardSlots(slots[:2], slots[2:4], slots[4:])
+
+
+def is_received(slot: int) -> bool:
+    """Return whether a slot is for a shard of the previous node."""
+    return slot in slots_of(slot // SLOTS_PER_SHARD).received
 
 
 class MemoryCheckpoint(NamedTuple):
@@ -114,7 +121,11 @@ class FrozenPrefix(NamedTuple):
 
 
 class NodeMemory(RegionFiles):
-    """The checkpoint memory of a node. Each slot is a region."""
+    """The checkpoint memory of a node. Each slot is a region.
+
+    Attributes:
+        ledger: says which slots may have memory. Ask it before a slot grows.
+    """
 
     REGION_BYTES = 1 << 40
 
@@ -122,6 +133,7 @@ class NodeMemory(RegionFiles):
         super().__init__(fd)
         self._map = mmap.mmap(fd, RECORDS_BYTES)
         self._words = memoryview(self._map).cast("q")
+        self.ledger = Ledger(self._words)
 
     @classmethod
     def create(cls, num_ranks: int = 1) -> NodeMemory:
@@ -147,11 +159,6 @@ class NodeMemory(RegionFiles):
 
     # ------------------------------------------------------------ slots
 
-    def _slots(self) -> range:
-        """Return the slots up to the last one that has memory."""
-        sizes = self._map[8 * _RESERVED : 8 * (_RESERVED + MAX_SLOTS)]
-        return range(-(-len(sizes.rstrip(b"\0")) // 8))
-
     def _place_of(self, slot: int, start: int = 0) -> tuple[int, int]:
         """Return the descriptor and the offset for a byte of a slot."""
         return self.locate((slot + 1) * self.REGION_BYTES + start)
@@ -159,17 +166,13 @@ class NodeMemory(RegionFiles):
     def checkpoints(self) -> list[MemoryCheckpoint]:
         """Return the complete checkpoints, newest first."""
         found = []
-        for slot in self._slots():
+        for slot in self.ledger.slots():
             start = _RECORDS + _RECORD_WORDS * slot
             *fields, checksum = self._words[start : start + _RECORD_WORDS]
             checkpoint = MemoryCheckpoint._make((*fields, slot))
             if checkpoint.number and checksum == _checksum(checkpoint):
                 found.append(checkpoint)
         return sorted(found, reverse=True)
-
-    def num_reserved_bytes(self, slot: int) -> int:
-        """Return how many bytes the kernel has already provided for a slot."""
-        return self._words[_RESERVED + slot]
 
     def reserve(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a slot for writing, and let the kernel provide its memory now.
@@ -178,9 +181,19 @@ class NodeMemory(RegionFiles):
             OSError: there is not enough memory.
         """
         fd, offset = self._place_of(slot)
-        os.posix_fallocate(fd, offset, num_bytes)
-        self._words[_RESERVED + slot] = max(num_bytes, self.num_reserved_bytes(slot))
+        with self._growing(slot, num_bytes):
+            os.posix_fallocate(fd, offset, num_bytes)
         return mmap.mmap(fd, num_bytes, offset=offset)
+
+    @contextmanager
+    def _growing(self, slot: int, num_bytes: int) -> Iterator[None]:
+        before_bytes = self.ledger.taken_bytes(slot)
+        self.ledger.set_taken(slot, max(num_bytes, before_bytes))
+        try:
+            yield
+        except OSError:
+            self.ledger.set_taken(slot, before_bytes)
+            raise
 
     def read(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a checkpoint. What this process writes to the map stays in this process."""
@@ -197,20 +210,25 @@ class NodeMemory(RegionFiles):
         """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
         end = start + len(data)
         fd, offset = self._place_of(slot, start)
-        if end > self.REGION_BYTES or os.pwrite(fd, data, offset) != len(data):
-            raise OSError("the slot cannot grow")
-        self._words[_RESERVED + slot] = max(end, self.num_reserved_bytes(slot))
+        with self._growing(slot, end):
+            if end > self.REGION_BYTES or os.pwrite(fd, data, offset) != len(data):
+                raise OSError("the slot cannot grow")
 
     def free_except(self, used: Collection[int]) -> None:
-        """Return the memory of all other slots to the kernel, unless they are submitted."""
-        for slot in set(self._slots()).difference(used, self.submitted()):
-            if self.num_reserved_bytes(slot):
+        """Free all other slots, because the node has no use for them any more."""
+        self.free(set(self.ledger.slots()).difference(used))
+        self.ledger.forget_except(used)
+
+    def free(self, slots: Collection[int]) -> None:
+        """Return the memory of these slots to the kernel, unless they are submitted."""
+        for slot in set(slots).difference(self.submitted()):
+            if self.ledger.taken_bytes(slot):
                 self.erase(slot)
                 self.set_frozen(slot, FrozenPrefix())
                 start = (slot + 1) * self.REGION_BYTES
                 with suppress(OSError):  # some sandboxes do not support this call
                     self.discard(start, start + self.REGION_BYTES)
-                    self._words[_RESERVED + slot] = 0
+                    self.ledger.set_taken(slot, 0)
 
     def erase(self, slot: int) -> None:
         """Forget the checkpoint in this slot, before another one is written to it."""
@@ -262,7 +280,7 @@ class NodeMemory(RegionFiles):
     def unsent(self) -> list[MemoryCheckpoint]:
         """Return the checkpoints that the writer process still has to send."""
         words = self._words
-        if all(words[_TO_SEND + slot] == words[_SENT + slot] for slot in self._slots()):
+        if all(words[_TO_SEND + slot] == words[_SENT + slot] for slot in self.ledger.slots()):
             return []
         return [
             its
@@ -299,7 +317,8 @@ class NodeMemory(RegionFiles):
 
     def submitted(self) -> dict[int, int]:
         """Return the size of the checkpoint in each submitted slot."""
-        return {slot: size for slot in self._slots() if (size := self._words[_SUBMITTED + slot])}
+        words, slots = self._words, self.ledger.slots()
+        return {slot: size for slot in slots if (size := words[_SUBMITTED + slot])}
 
     @property
     def persisted_step(self) -> int:

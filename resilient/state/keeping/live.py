@@ -87,7 +87,6 @@ class LiveState:
         self._open: _OpenStep | None = None
         self._gate: Verdict | None = None  # of the newest update that had one
         self._late_writes: LateWrites | None = None
-        self._has_checkpoint = False
         self._num_stepped = 0  # optimizer steps since the last commit
         self._scalers_seen: list[Any] = []
         self._states: Tensors = {}  # of all optimizers
@@ -98,7 +97,7 @@ class LiveState:
         """Begin to keep the objects, which now have the state of the resume point."""
         self.registry, self.placement, self.num_commits = registry, placement, 0
         self._context.old_group = self._context.local_group
-        self._open, self.withheld_step, self._has_checkpoint = None, -1, False
+        self._open, self.withheld_step = None, -1
         self._late_writes = LateWrites(registry, self.known_writes)
         self._keep_names()
         registry.begin_scales()
@@ -227,10 +226,7 @@ class LiveState:
         is_watched = committed.step < context.resume_point.precautions.watch_until
         if is_watched or context.verify_every or context.withholds(committed.step):
             return False
-        if (checkpoints := context.memory_checkpoints) is None or not checkpoints.is_on:
-            return False
-        self._has_checkpoint = self._has_checkpoint or bool(checkpoints.steps())
-        return self._has_checkpoint
+        return context.memory_checkpoints is not None and context.memory_checkpoints.has_checkpoint
 
     @property
     def is_provisional(self) -> bool:

@@ -36,7 +36,7 @@ class MemorySaver:
 
     @property
     def is_on(self) -> bool:
-        """Whether this generation makes memory checkpoints."""
+        """Whether the ranks make memory checkpoints now."""
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.is_on
 
@@ -100,6 +100,12 @@ class MemorySaver:
         checkpoints, committed = self._context.memory_checkpoints, self._live.committed
         if checkpoints is not None and committed is not None:
             checkpoints.note_step(committed.step)
+
+    def keep_budget(self) -> None:
+        """Give up the memory checkpoints for which the node has no room any more."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is not None and committed is not None:
+            checkpoints.keep_budget(committed.step)
 
     def checkpoint(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""

@@ -13,14 +13,13 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from resilient.host_memory import free_memory_bytes
+from resilient.host_memory import SHARE_FOR_A_WHILE, free_memory_bytes
 from resilient.state.committed import CommittedState
 from resilient.state.fingerprint import checksums_of
 from resilient.state.keeping.context import RankContext
 from resilient.state.keeping.live import LiveState, host_copies
 from resilient.state.keeping.replay import Replay
 from resilient.state.objects.protectable import Replicated
-from resilient.state.places.memory_checkpoint import MAX_SHARE_OF_MEMORY
 from resilient.state.small.record import with_values_of
 from resilient.state.snapshot import StateSnapshot, local_of
 
@@ -101,7 +100,7 @@ class KeptResult:
         places, rank = self._context.places, self._context.rank
         if rank != places.index(own := places[rank]):
             return 0.0
-        return MAX_SHARE_OF_MEMORY / len({its for its in places if its[0] == own[0]})
+        return SHARE_FOR_A_WHILE / len({its for its in places if its[0] == own[0]})
 
     def is_overwritten(self) -> bool:
         """Return whether the parameters differ from those that `keep` has set aside."""

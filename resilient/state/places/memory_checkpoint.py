@@ -19,10 +19,13 @@ A checkpoint of a sharded state is useful only if it is *whole*: all nodes have 
 same step. The writer process also sends each shard that only one rack has to the next node (see
 peer_checkpoint.py). So the ranks also report the progress of the last checkpoint to each other.
 Until all of its shards have arrived, the ranks keep the previous checkpoint, and begin no new one.
+
+A slot gets memory only if the budget of its node allows it; see protocol/node_memory/budget.py.
 """
 
 from __future__ import annotations
 
+import errno
 import math
 import mmap
 import sys
@@ -38,14 +41,15 @@ from msgspec.structs import astuple, replace
 from torch import Tensor
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.host_memory import free_memory_bytes
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
+from resilient.protocol.node_memory.budget import Use
 from resilient.protocol.node_memory.checkpoints import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     MemoryCheckpoint,
     NodeMemory,
+    is_received,
     slots_of,
 )
 from resilient.protocol.setbacks import (
@@ -68,15 +72,10 @@ from resilient.state.watch import WriteWatch
 AUTOMATIC = -1
 """Stands for the interval that the ranks choose."""
 
-MAX_SHARE_OF_MEMORY = 0.5
-"""The largest part of the free memory that the checkpoints may use."""
-
-MAX_SHARE_FOR_DISK = 0.9
-"""The largest part of the free memory that the single slot for checkpoints on disk may use."""
-
 _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
+_MAX_RETRY_STEPS = 100  # after a node has had no memory
 _IMPOSSIBLE, _NOT_READY, _READY = range(3)  # the minimum over all ranks decides
 _SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the same
 
@@ -268,6 +267,10 @@ class MemoryCheckpoints:
         self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
         self._num_bytes = 0  # the size that a slot needs
         self._num_bytes_refused = 0  # size of the last checkpoint that was too large
+        self._wished_bytes = 0  # the size that the ledger has from this generation
+        self._has_failed = False  # the kernel has refused a slot
+        self._lacks_memory = False  # some node did at the last agreement
+        self._has_checkpoint = False
         self._reserving: threading.Thread | None = None
         self._has_warned = False  # the user knows that the training waits for the disk
         self._copies: dict[range, _Copy] = {}  # the last copy to the pair, and to the disk slot
@@ -319,8 +322,8 @@ class MemoryCheckpoints:
         self._is_strict = role.is_needed and copy_every > 0
         if self._role.is_needed:
             every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
-        if self._status != _IMPOSSIBLE:
-            self._status = _NOT_READY
+        self._status, self._wished_bytes = _NOT_READY, 0
+        self._lacks_memory = self._has_checkpoint = False
         self._is_automatic = every == AUTOMATIC
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, time.monotonic())
@@ -389,8 +392,14 @@ class MemoryCheckpoints:
 
     @property
     def is_on(self) -> bool:
-        """Whether this generation makes memory checkpoints. It is the same on all ranks."""
-        return self._due != sys.maxsize
+        """Whether the ranks make memory checkpoints now. It is the same on all ranks."""
+        return self._due != sys.maxsize and not self._lacks_memory
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """Whether this node has a complete checkpoint, and the ranks go on making them."""
+        self._has_checkpoint = self.is_on and (self._has_checkpoint or bool(self.steps()))
+        return self._has_checkpoint
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
@@ -417,6 +426,7 @@ class MemoryCheckpoints:
             num_bytes: size of the state.
         """
         self._num_bytes = max(num_bytes + _SPARE_BYTES, self._num_bytes_refused)
+        self._wish()
         if self._slots:
             self._prepare()
         last_step, last_s = self._agreed
@@ -467,6 +477,8 @@ class MemoryCheckpoints:
             of_all: the combination of the results of `report` on all ranks.
             is_extra: write one if possible, even if it is not time. The next one does not move.
         """
+        if step >= self._first_step + MIN_INTERVAL:
+            self._memory.ledger.note_training()
         if self._role.pair is not None:
             self._prepare()
         else:
@@ -488,8 +500,10 @@ class MemoryCheckpoints:
                 self._pace.copy_ends(step + max(self._num_copy_steps, 1))
         if is_time and (begins or not self._role.is_needed):
             self._schedule(step, of_all)
-        # If one rank has no memory, all ranks make no checkpoints in this generation.
-        self._due = sys.maxsize if of_all.status == _IMPOSSIBLE else self._next_agreement(step)
+        # If one node has no memory, none makes checkpoints. It may have more after its first steps.
+        self._lacks_memory = of_all.status == _IMPOSSIBLE
+        retry = step + min(max(step - self._first_step, MIN_INTERVAL), _MAX_RETRY_STEPS)
+        self._due = retry if self._lacks_memory else self._next_agreement(step)
         return begins
 
     def _next_agreement(self, step: int) -> int:
@@ -544,29 +558,52 @@ class MemoryCheckpoints:
         has_whole = False  # the pair of an unsharded state can have the same turn twice
         for its in self._memory.checkpoints():
             is_own = its.slot in self._role.own
-            is_received = its.slot in slots_of(its.slot // SLOTS_PER_SHARD).received
             if its.turn == self._whole and not (is_own and has_whole):
                 has_whole |= is_own
-            elif its.turn <= turn and (is_own or (is_received and self._role.pair == 0)):
+            elif its.turn <= turn and (is_own or (is_received(its.slot) and self._role.pair == 0)):
                 self._memory.erase(its.slot)
+
+    # ------------------------------------------------------------ memory
+
+    def _wish(self) -> None:
+        """Tell the ledger what this shard needs. All ranks do so before any of them takes memory.
+
+        The shards of the previous node count with the same size, until the first of them arrives.
+        """
+        role, ledger = self._role, self._memory.ledger
+        has_slots = role.pair is not None and role.num_pairs <= MAX_SHARDS
+        if not has_slots or self._num_bytes <= self._wished_bytes:
+            return
+        num_bytes = self._wished_bytes = self._num_bytes + _SPARE_BYTES
+        ledger.forget_except(role.used)
+        received = filter(is_received, role.used)
+        received = (its for its in received if its // SLOTS_PER_SHARD % role.num_pairs == role.pair)
+        ledger.wish(Use.RECEIVED, received, num_bytes)
+        ledger.wish(Use.OWN, role.own, num_bytes)
+        if self._persists:
+            ledger.wish(Use.DISK, role.disk[:1], num_bytes)
 
     def _prepare(self) -> None:
         """Begin to enlarge the slots if they are too small, and update the status."""
-        if self._status == _IMPOSSIBLE or (self._reserving and self._reserving.is_alive()):
+        if self._is_reserving():
             return
-        has_room = len(self._fitting(self._role.own, self._num_bytes)) == 2
-        self._status = _READY if has_room else _NOT_READY
-        if has_room:
-            return
-        if self._num_bytes < _SMALL_BYTES:
+        if self._has_failed:
+            self._status = _IMPOSSIBLE
+        elif len(self._fitting(self._role.own, self._num_bytes)) == 2:
+            self._status = _READY
+        elif Use.OWN in self._memory.ledger.refused():  # the agent tells the user
+            self._status = _IMPOSSIBLE
+        elif self._num_bytes < _SMALL_BYTES:
             self._reserve_pair(self._num_bytes)
         else:  # this takes about 1 s for each GiB
+            self._status = _NOT_READY
             # A daemon thread that is still in torch when Python exits would abort the process.
             self._reserving = start_thread(
                 "resilient-reserve", self._reserve_pair, self._num_bytes, daemon=False
             )
 
-    # ------------------------------------------------------------ memory
+    def _is_reserving(self) -> bool:
+        return self._reserving is not None and self._reserving.is_alive()
 
     def _fitting(self, slots: range, num_bytes: int) -> set[int]:
         """Return the slots in this range that are mapped and large enough."""
@@ -574,59 +611,70 @@ class MemoryCheckpoints:
         return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
 
     def _reserve_pair(self, num_bytes: int) -> None:
-        problem = self._reserve(self._role.own, num_bytes, MAX_SHARE_OF_MEMORY)
-        if not problem and self._role.is_sharded and self._persists and self._role.disk:
+        role = self._role
+        problem = self._reserve(role.own, num_bytes)
+        wants_disk = role.is_sharded and self._persists and role.disk
+        if not problem and wants_disk and Use.DISK not in self._memory.ledger.refused():
             # If this fails, `_reserve_for_disk` tries again, and tells the user.
-            self._reserve(self._role.disk, num_bytes, MAX_SHARE_OF_MEMORY)
-        self._status = _IMPOSSIBLE if problem else _READY
+            self._reserve(role.disk, num_bytes)
+        self._has_failed, self._status = bool(problem), _IMPOSSIBLE if problem else _READY
         if problem:
-            fault = "a shard is lost" if self._role.is_needed else "all ranks die"
+            fault = "a shard is lost" if role.is_needed else "all ranks die"
             self._note(
-                f"memory checkpoints are off, because this node has no memory for them: {problem}. "
-                f"If {fault}, the job can only continue from a checkpoint on disk"
+                f"memory checkpoints are off, because {problem}. If {fault}, the job can only "
+                "continue from a checkpoint on disk"
             )
 
     def _reserve_for_disk(self, num_bytes: int) -> None:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
+        first, ledger = self._role.disk[:1], self._memory.ledger
+        if self._role.num_pairs <= MAX_SHARDS:
+            ledger.wish(Use.DISK, first, num_bytes + _SPARE_BYTES)
+        if Use.DISK in ledger.refused():
+            return
         if self._status == _READY and not self._role.is_sharded:
             self._status = _NOT_READY
-        first = self._role.disk[:1]
-        problem = self._reserve(first, num_bytes, MAX_SHARE_FOR_DISK)
-        if problem and not self._has_warned:
+        if (problem := self._reserve(first, num_bytes)) and not self._has_warned:
             self._has_warned = True
-            self._note(
-                "the training waits while checkpoints are written, because this node has no "
-                f"memory for copies of the state: {problem}"
-            )
+            self._note(f"the training waits while checkpoints are written, because {problem}")
 
-    def _reserve(self, slots: range, num_bytes: int, share: float) -> str:
-        """Reserve and map slots of this rank. Return the reason for a failure, or "".
-
-        Args:
-            share: the largest part of the free memory that the slots of all pairs may take. The
-                other ranks of the node reserve theirs at the same time.
-        """
-        assert self._role.pair is not None
+    def _reserve(self, slots: range, num_bytes: int) -> str:
+        """Reserve and map slots that the budget allows. Return the reason for a failure, or ""."""
         if self._role.num_pairs > MAX_SHARDS:
-            return f"it has more than {MAX_SHARDS} shards"
+            return f"this node has more than {MAX_SHARDS} shards"
         num_bytes += _SPARE_BYTES
-        end = SLOTS_PER_SHARD * self._role.num_pairs
-        of_node = [
-            its for slot in slots for its in range(slot % SLOTS_PER_SHARD, end, SLOTS_PER_SHARD)
-        ]
         try:
-            free_bytes = free_memory_bytes()
-            reserved = [self._memory.num_reserved_bytes(slot) for slot in of_node]
-            needed_bytes = sum(max(num_bytes - its_bytes, 0) for its_bytes in reserved)
-            if needed_bytes > share * free_bytes:
-                needed_gib, free_gib = needed_bytes / 2**30, free_bytes / 2**30
-                return f"they need {needed_gib:.1f} GiB, and {free_gib:.1f} GiB are free"
             self._unmap(slots)
             for slot in slots:
                 self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes))
         except (OSError, MemoryError, RuntimeError) as error:
-            return str(error) or type(error).__name__
+            if isinstance(error, OSError) and error.errno == errno.EFBIG:
+                return f"a copy has {num_bytes >> 20} MiB, which is more than `ulimit -f` allows"
+            return f"this node has no memory for a copy: {str(error) or type(error).__name__}"
         return ""
+
+    def keep_budget(self, step: int) -> None:
+        """Give up the slots for which the node has no room any more. Call this after each commit.
+
+        In the first steps, another rank may still read a slot for its restore.
+        """
+        memory, role = self._memory, self._role
+        if step <= self._first_step + MIN_INTERVAL:
+            return
+        memory.ledger.note_training()
+        if not memory.ledger.is_short or self._is_reserving():
+            return
+        self._has_checkpoint, surplus = False, memory.ledger.surplus()
+        if own := surplus & {*role.own, *role.disk}:
+            self._unmap(own)
+            memory.free(own)
+            if not own.isdisjoint(role.own):
+                self._status = _IMPOSSIBLE
+        if role.pair == 0 and surplus:
+            for slot in filter(is_received, surplus):
+                memory.erase(slot)  # the writer process frees it
+            memory.free(surplus - role.used)  # those of another mesh
+            memory.ledger.forget_except(role.used)
 
     def _wait_reserved(self) -> None:
         if thread := self._reserving:

@@ -26,6 +26,7 @@ class FailoverInputs(Health):
     def __init__(self, *checks: str, checkpoint_dir: str = "") -> None:
         self.events: list[object] = []
         self.reasons: list[str] = []
+        self.budgeted_bytes = 0
         super().__init__(
             replace(OPTIONS, health_check=checks, checkpoint_dir=checkpoint_dir),
             see=self.events.append,
@@ -34,6 +35,7 @@ class FailoverInputs(Health):
             drain=self.reasons.append,
             is_idle=lambda: True,
             variables=dict,
+            budgeted_bytes=lambda: self.budgeted_bytes,
         )
 
     def round(self, times: int = 1) -> list[str]:
@@ -87,6 +89,16 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
 
     monkeypatch.setattr(rounds, "read_host", hangs)
     assert any(check.name == "gpu.ecc" for check in health._read())
+
+
+def test_memory_that_the_node_would_give_up_counts_as_free(health, monkeypatch) -> None:
+    monkeypatch.setattr(rounds, "read_host", lambda *_, **__: Host(1000, 5))
+    health.budgeted_bytes = 500
+    health.round(3)
+    assert health.reasons == []
+    health.budgeted_bytes = 0
+    health.round(2)
+    assert "about to kill" in health.reasons[0]
 
 
 def test_the_directory_of_checkpoints_is_looked_at_while_a_job_runs(tmp_path: Path) -> None:

@@ -66,6 +66,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkMeasured("n0", 0, (ev.RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0),)),
         ev.WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),
         ev.PaceMeasured(0.1),
+        ev.RoomForSpares("n0", has_room=False),
         ev.HealthCheckFailed(Slot("n0", 0), "bad"),
         ev.HealthRestored(Slot("n0", 0)),
         ev.NodeTested("n0", 1, NodeResult()),

@@ -62,6 +62,13 @@ def test_nothing_is_claimed_without_the_answers_of_all_nodes() -> None:
     assert job_copies(PLAN, nodes) == JobCopies(silent=["b", "d"])
 
 
+def test_one_node_stands_for_all_that_lack_memory() -> None:
+    nodes = nodes_with(range(4))
+    assert job_copies(PLAN, nodes).shortage == ""
+    nodes |= {node: replace(nodes[node], shortage="no memory for spares") for node in "bcd"}
+    assert job_copies(PLAN, nodes).shortage == "node b and 2 more: no memory for spares"
+
+
 def test_the_job_tells_its_interval_and_the_reasons() -> None:
     nodes = nodes_with(range(4))
     nodes["a"] = replace(nodes["a"], interval=CopyInterval(20, 0.05, 2.5, 28440))

@@ -573,6 +573,8 @@ def _seen(state: NodeState, event: nm.Seen, now_s: float) -> _Result:
             state = state.with_inventory(unfit=unfit)
         case ev.CheckpointsInMemory(_, state_copies):
             state = state.with_inventory(in_memory=state_copies)
+        case ev.RoomForSpares(_, has_room):
+            state = state.with_inventory(has_room=has_room)
     if isinstance(seen, _ADVICE):
         return state, [nm.Advise(seen)], ""
     return _enqueue(_note_written(state, seen), seen), effects, ""
@@ -1133,6 +1135,8 @@ def _report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> _R
     state = _enqueue(state, joined)
     for slot, note in sorted(inventory.unfit.items()):
         state = _enqueue(state, ev.HealthCheckFailed(slot, note))
+    if not inventory.has_room:
+        state = _enqueue(state, ev.RoomForSpares(config.node, has_room=False))
     if (waiting := _plan_to_enter(state)) is not None and _members(state):
         # The leader may give other ranks to the workers that the inventory shows as free. So they
         # must not enter a plan that has been waiting for the lease.

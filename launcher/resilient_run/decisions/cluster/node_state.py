@@ -231,6 +231,7 @@ class Inventory(Struct, frozen=True):
         doubted_step: see `Durable`.
         committed_step: the newest step that a worker has reported, even if it has ended since.
         in_memory: the complete checkpoints in the memory of this node, as last reported.
+        has_room: see `RoomForSpares`.
         managed: a worker has reached the train function.
         parallel: the meshes that the train function allows.
         code: the first code version that a worker has reported.
@@ -242,6 +243,7 @@ class Inventory(Struct, frozen=True):
     doubted_step: int = 0
     committed_step: int = 0
     in_memory: tuple[StateCopy, ...] = ()
+    has_room: bool = True
     managed: bool = False
     parallel: Parallel | None = None
     code: str = ""

@@ -314,6 +314,7 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
     draft.set(
         nodes={n: slots for n, slots in state.nodes.items() if n != node},
         in_memory={n: held for n, held in state.in_memory.items() if n != node},
+        full_nodes=state.full_nodes - {node},
         drain_requested_nodes=state.drain_requested_nodes - {node},
         leaving_nodes=state.leaving_nodes - {node},
         released_nodes=state.released_nodes - {node},
@@ -418,6 +419,13 @@ def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.set(in_memory={**draft.state.in_memory, event.node: event.state_copies})
     draft.set(is_young=draft.state.is_young and not has_checkpoint(event.state_copies))
+
+
+def _room_for_spares(draft: DecisionDraft, event: ev.RoomForSpares) -> None:
+    full = draft.state.full_nodes
+    draft.set(full_nodes=full - {event.node} if event.has_room else full | {event.node})
+    if draft.state.phase is Phase.RUNNING and event.node in draft.state.nodes:
+        staff(draft, event.node)
 
 
 def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
@@ -975,6 +983,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.WorkerSlow: _row(
         _no, slow_remedies.begin,   _no,          _no,          _no,          _no),
     ev.PaceMeasured: _always(_pace),
+    ev.RoomForSpares: _always(_room_for_spares),
     ev.HealthCheckFailed: _row(
         _health,      _health,      _health,      _health,      _health,      _no),
     ev.HealthRestored: _always(_healthy),

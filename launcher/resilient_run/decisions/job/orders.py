@@ -164,17 +164,25 @@ def staff(draft: DecisionDraft, only: str | None = None, *, needed: bool = False
     """Start the missing workers that should wait for a rank.
 
     On a node that has ranks, these are the spares and the workers of idle slots. Any other node
-    gets a worker for each slot, so that it can replace a lost node at once.
+    gets a worker for each slot, so that it can replace a lost node at once. While the job trains,
+    a node whose memory is full loses its spares.
 
     Args:
         only: the node to check; None: check all nodes.
         needed: there are too few ranks, so start workers even if `config.replace` is False.
     """
+    if draft.state.full_nodes and draft.state.phase is Phase.RUNNING:
+        draft.kill(_spares_without_room(draft.state), "its node has no memory for it")
     state = draft.state
     needed = needed or state.config.replace or state.waits_for(WaitKind.NODES)
     if needed and state.managed and state.drain is None:
         for slot, node in _missing_workers(state, only):
             draft.launch(slot, node)
+
+
+def _spares_without_room(state: JobState) -> list[Worker]:
+    on_full_nodes = (pair for pair in state.unranked.items() if pair[0].node in state.full_nodes)
+    return sorted(w for w, known in on_full_nodes if known.slot is None and not known.may_hold)
 
 
 def _missing_workers(state: JobState, only: str | None) -> Iterator[tuple[Slot | None, str]]:
@@ -193,7 +201,7 @@ def _missing_workers(state: JobState, only: str | None) -> Iterator[tuple[Slot |
         has_ranks = node in plan.nodes
         slots = idle.get(node, ()) if has_ranks else slots_of(state, node)
         yield from ((slot, node) for slot in slots if slot not in taken)
-        if has_ranks:
+        if has_ranks and node not in state.full_nodes:
             yield from [(None, node)] * (_num_spares(state) - num_unranked[node])
 
 

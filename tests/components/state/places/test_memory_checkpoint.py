@@ -20,7 +20,8 @@ import torch
 from msgspec.structs import astuple
 
 from resilient.protocol.model import StateCopy, Version
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.budget import Room
+from resilient.protocol.node_memory.checkpoints import NodeMemory, is_received
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
 from resilient.state.encoding import encode
@@ -121,7 +122,7 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
         assert begin(checkpoints, step, request=DiskRequest("nowhere"))
         checkpoints._wait_copied()
         memory.release(*memory.submitted())
-    assert checkpoints.steps() == [16] and memory.num_reserved_bytes(1) == 0
+    assert checkpoints.steps() == [16] and memory.ledger.taken_bytes(1) == 0
 
 
 def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
@@ -162,19 +163,6 @@ def test_the_first_checkpoint_comes_after_one_interval():
     assert written == [120, 140, 160]
 
 
-def test_too_little_memory_is_said_once_and_ends_the_checkpoints(monkeypatch):
-    monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 10 << 20)
-    lines: list[str] = []
-    checkpoints = MemoryCheckpoints(NodeMemory.create(), AUTOMATIC, lines.append)
-    for generation in range(2):
-        checkpoints.enter(20 * generation, AUTOMATIC, *ALONE)
-        for step in range(20 * generation + 1, 20 * generation + 21):
-            if checkpoints.is_due(step):
-                assert not checkpoints.agree(step, checkpoints.report(step, 9 << 20))
-        assert not checkpoints.is_due(step + 1000)
-    assert len(lines) == 1 and "0.0 GiB are free" in lines[0]
-
-
 def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
     """Return a rank for each pair of a node and a shard."""
     memories = {node: NodeMemory.create() for node in dict(places)}
@@ -208,13 +196,6 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
 def test_a_shard_is_sent_if_all_its_replicas_are_in_one_rack(racks, sends):
     places = [(0, 0), (1, 1), (2, 0), (3, 1)]
     assert memory_checkpoint.role_of(0, places, racks, has_copies=True).sends == sends
-
-
-def test_the_memory_of_all_shards_of_a_node_counts(monkeypatch):
-    monkeypatch.setattr(memory_checkpoint, "free_memory_bytes", lambda: 40 << 20)
-    for places, has_room in (([(0, 0), (1, 1)], True), ([(0, 0), (0, 1)], False)):
-        ranks = ranks_at(places)
-        assert not agree(ranks, 4) and agree(ranks, 8) == has_room
 
 
 @pytest.mark.parametrize("puts_back", [False, True])
@@ -467,13 +448,6 @@ def test_a_transfer_that_stalls_asks_for_another_link_and_is_repeated(monkeypatc
     assert ring.send(0, 1, kind=Stalling) == ["", ""] and ring.safe_step() == 0
 
 
-def test_checkpoints_continue_if_the_next_node_has_no_memory(monkeypatch):
-    monkeypatch.setattr(peer_checkpoint, "free_memory_bytes", lambda: 1 << 20)
-    ring = Ring([0, 1])
-    assert set(ring.send(0, 1)) == {"that node has too little free memory"}
-    assert ring.step(2) and ring.ranks[0].steps() == [2, 0]
-
-
 @pytest.mark.parametrize(("racks", "step"), [([0, 1, 2], 8), ([0, 0, 1], 4)])
 def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
     def of_node(*steps: int) -> bytes:
@@ -485,3 +459,117 @@ def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
         rank.enter(9, AUTOMATIC, 0, [(0, 0), (1, 0), (2, 1)], 1, AUTOMATIC, racks)
         rank.keep_best(lambda _: [of_node(4, 8), of_node(4, 8), of_node(4)], None, 5)
         assert rank._whole == (0, step)
+
+
+# ---------------------------------------------------------------- the budget
+
+
+PAIR_MIB = 14  # for the size that `agree` reports
+
+
+@pytest.fixture
+def budget(monkeypatch) -> SimpleNamespace:
+    """Gives each node `mib` MiB after its first steps, and `first_mib` before."""
+    found = SimpleNamespace(mib=1000, first_mib=1000)
+    size = property(lambda room: (found.mib if room.has_trained else found.first_mib) << 20)
+    monkeypatch.setattr(Room, "budget_bytes", size)
+    return found
+
+
+def used_mib(memory: NodeMemory) -> int:
+    """Return what the kernel has given to the slots."""
+    return os.fstat(memory.fd).st_blocks * 512 >> 20
+
+
+def train(ring: Ring, steps: range) -> list[int]:
+    """Play the ranks, the agents and the writer processes. Return the steps with a checkpoint."""
+    begun = []
+    for step in steps:
+        for memory in ring.memories:
+            memory.ledger.refused()
+        for rank in ring.ranks:
+            rank.keep_budget(step)
+        for memory in ring.memories:
+            peer_checkpoint.PeerReceiver(memory).keep_budget()
+        begun += [step] * (ring.ranks[0].is_due(step) and ring.step(step))
+        ring.send(*range(len(ring.memories)))
+    return begun
+
+
+@pytest.mark.parametrize(("shards", "has_room"), [((0, 0), True), ((0, 1), False)])
+def test_a_node_takes_memory_for_all_of_its_shards_or_for_none(budget, shards, has_room):
+    budget.mib = budget.first_mib = 2 * PAIR_MIB - 1
+    ranks = ranks_at([(0, shard) for shard in shards])
+    assert not agree(ranks, 4) and agree(ranks, 8) == has_room
+    assert used_mib(ranks[0]._memory) == PAIR_MIB * has_room
+    assert [rank.is_on for rank in ranks] == [has_room] * 2
+
+
+def test_checkpoints_that_do_not_fit_at_the_start_begin_after_the_first_steps(budget):
+    budget.first_mib = PAIR_MIB - 1
+    ranks = ranks_at([(0, 0), (1, 1)])
+    assert not agree(ranks, 0) and not agree(ranks, 0)
+    assert not ranks[0].is_due(0) and not ranks[0].is_on, "the training does not wait for them"
+    assert next(step for step in range(1, 99) if ranks[0].is_due(step) and agree(ranks, step)) == 8
+    assert ranks[0].is_on and ranks[0].can_write
+
+
+def test_under_pressure_the_shards_of_the_previous_node_go_first_and_then_the_own_ones(budget):
+    ring = Ring([0, 0, 1, 1])
+    assert train(ring, range(1, 7)) and ring.safe_step() >= 4
+    assert used_mib(ring.memories[0]) > 2 * PAIR_MIB
+
+    budget.mib = 3 * PAIR_MIB  # one of the two received shards would fit
+    *_, newest = train(ring, range(7, 13))
+    for memory in ring.memories:
+        assert used_mib(memory) == 2 * PAIR_MIB
+        assert not any(is_received(its.slot) for its in memory.checkpoints())
+    assert ring.ranks[0].steps()[:2] == [newest] * 2 and ring.ranks[0].has_checkpoint
+
+    budget.mib = PAIR_MIB
+    train(ring, range(13, 14))
+    assert [used_mib(memory) for memory in ring.memories] == [0, 0]
+    assert not ring.ranks[0].has_checkpoint
+    assert not train(ring, range(14, 40)) and not ring.ranks[0].is_on
+
+
+def test_checkpoints_continue_if_the_next_node_has_no_memory(budget):
+    ring = Ring([0, 1])
+    for memory in ring.memories:
+        memory.ledger.note_training()
+    budget.mib = PAIR_MIB
+    assert set(ring.send(0, 1)) == {"that node has too little free memory"}
+    assert ring.step(2) and ring.ranks[0].steps() == [2, 0]
+
+
+def test_a_slot_that_is_freed_during_its_transfer_becomes_no_checkpoint(budget):
+    ring = Ring([0, 1])
+    receiver, ledger = peer_checkpoint.PeerReceiver(ring.memories[1]), ring.memories[1].ledger
+    (checkpoint,) = ring.memories[0].unsent()
+    ours, theirs = socket.socketpair()
+
+    class Squeezing(socket.socket):
+        def sendall(self, data):
+            if len(data) == 4:  # the checksum, which is right for all that has arrived
+                wait_until(lambda: ledger.taken_bytes(2) == checkpoint.num_bytes, "the last chunk")
+                budget.first_mib = 0
+                ledger.refused()
+                receiver.keep_budget()
+            super().sendall(data)
+
+    threading.Thread(target=receiver.receive, args=(theirs,), daemon=True).start()
+    with Squeezing(fileno=ours.detach()) as connection, pytest.raises(ConnectionError):
+        peer_checkpoint._send_once(ring.memories[0], checkpoint, connection)
+    assert [its.slot for its in ring.memories[1].checkpoints()] == [0]
+
+
+def test_a_slot_stays_until_it_is_on_disk(budget):
+    checkpoints = ready(memory := NodeMemory.create())
+    begin(checkpoints, 10, request=DiskRequest("nowhere"))
+    budget.mib = budget.first_mib = 0
+    memory.ledger.refused()
+    checkpoints.keep_budget(11)
+    assert (copied(checkpoints, 10)["a"] == 10).all() and used_mib(memory) == PAIR_MIB // 2
+    memory.release(*memory.submitted())
+    checkpoints.keep_budget(12)
+    assert used_mib(memory) == 0 and not checkpoints.steps()

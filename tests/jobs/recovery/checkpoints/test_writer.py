@@ -6,13 +6,11 @@ import os
 import random
 import signal
 import time
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from resilient.host_memory import memory_cgroups
 from resilient.state.places.checkpoint_files import steps_in
 from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from resilient_run.helpers.writer_process import TITLE
@@ -166,62 +164,3 @@ def test_kills_at_random_moments_damage_no_checkpoint(launch, unbroken, tmp_path
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] >= newest
     assert_same_state(run, unbroken(steps, num_ranks=1))
-
-
-# ---------------------------------------------------------------- the limit of the memory
-
-STATE_MIB = 128
-LIMITED_SCRIPT = f"""
-import sys, torch, resilient
-from pathlib import Path
-
-limit, free_mib = Path(sys.argv[1]), int(sys.argv[2])
-
-@resilient.train
-def main(job):
-    model = torch.nn.Linear(2, 1)
-    model.frozen = torch.nn.Parameter(torch.ones({STATE_MIB} << 18), requires_grad=False)
-    optimizer = torch.optim.SGD([model.weight], lr=0.1)
-    job.protect(model=model, optimizer=optimizer)
-    while job.step < 9:
-        if job.step == 3:  # only memory that the rank takes from now on counts
-            limit.write_text(str(free_mib << 20))
-            limit.with_name("cgroup.procs").write_text("0")
-        model(torch.ones(2)).backward()
-        optimizer.step()
-        job.commit()
-
-main()
-"""
-
-
-@pytest.fixture
-def limit() -> Iterator[Path]:
-    """The file with the memory limit of a new cgroup."""
-    try:
-        own = memory_cgroups()[0]
-        group = own.path / f"resilient-test-{os.getpid()}"
-        group.mkdir()
-    except (IndexError, OSError) as error:
-        pytest.skip(f"needs a cgroup for memory: {error}")
-    try:
-        path = group / ("memory.max" if own.is_v2 else "memory.limit_in_bytes")
-        if not path.exists():
-            pytest.skip("new cgroups have no memory limit here")
-        yield path
-    finally:
-        wait_until(lambda: not (group / "cgroup.procs").read_text(), "the cgroup is empty")
-        group.rmdir()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("num_copies", [0.7, 1.7])
-def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
-    """The kernel would kill a rank that takes more memory than for this number of copies."""
-    directory = tmp_path / "checkpoints"
-    options = ("--standalone", f"--checkpoint-dir={directory}", "--checkpoint-every=8")
-    run = launcher(*options, launcher.script(LIMITED_SCRIPT), limit, int(num_copies * STATE_MIB))
-    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
-    assert run.stderr.count("memory checkpoints are off") == 1, run.stderr
-    assert ("the training waits while checkpoints" in run.stderr) == (num_copies < 1), run.stderr
-    assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]

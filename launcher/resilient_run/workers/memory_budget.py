@@ -1,0 +1,71 @@
+"""The agent's share in the budget of its node; see protocol/node_memory/ledger.py.
+
+It measures the host and the spares. It tells the leader whether the node has room for spares, and
+it tells the user what the node lacks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from resilient.host_memory import private_bytes
+from resilient.protocol import events as ev
+from resilient.protocol.model import Worker
+from resilient.protocol.node_memory.budget import Use, shortage
+from resilient.protocol.node_memory.ledger import Ledger
+from resilient_run.options import Options
+from resilient_run.workers.process import WorkerProcess, ZygoteChannel
+
+
+class MemoryBudget:
+    """Watches the memory of one node."""
+
+    def __init__(
+        self,
+        options: Options,
+        ledger: Ledger,
+        zygote: ZygoteChannel,
+        see: Callable[[ev.Event], None],
+        say: Callable[[str], None],
+    ) -> None:
+        self._options, self._ledger, self._zygote = options, ledger, zygote
+        self._see, self._say = see, say
+        self._spare_bytes = 0  # the most that a spare has needed, or will probably need
+        # A dying process shows no memory, but still has it. So a size counts until the reaping.
+        self._sizes: dict[Worker, int] = {}
+        self._has_room = True
+        self._said: frozenset[Use] = frozenset()
+
+    def expect_spares(self, first: WorkerProcess) -> None:
+        """Decide on the spares before they exist. A spare runs what this worker has run so far."""
+        self._spare_bytes = self._own_bytes(first)
+        self.poll(())
+
+    def poll(self, processes: Collection[WorkerProcess]) -> None:
+        """Measure the node with these workers, and report what has changed."""
+        config, ledger = self._options.config, self._ledger
+        self._sizes = {
+            its.worker: max(self._own_bytes(its), self._sizes.get(its.worker, 0))
+            for its in processes
+            if its.slot is None
+        }
+        self._spare_bytes = max([self._spare_bytes, *self._sizes.values()])
+        num_spares = config.num_spares if config.replace else 0
+        ledger.set_spares(num_spares * self._spare_bytes, sum(self._sizes.values()))
+        refused = ledger.refused()
+        if self._has_room is (Use.SPARES in refused):
+            self._has_room = not self._has_room
+            self._see(ev.RoomForSpares(self._options.node, self._has_room))
+        if refused != self._said and (line := self.shortage):
+            self._said = refused
+            self._say(line)
+
+    @property
+    def shortage(self) -> str:
+        """What the node lacks, and what this costs; or ""."""
+        return shortage(*self._ledger.read())
+
+    def _own_bytes(self, process: WorkerProcess) -> int:
+        """Return the memory of a worker, without that which it shares with the zygote."""
+        inherited = private_bytes(self._zygote.pid) if self._options.launch.forks else 0
+        return max(private_bytes(process.pid) - inherited, 0) if process.pid else 0

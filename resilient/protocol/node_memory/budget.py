@@ -1,0 +1,116 @@
+"""Decides for what a node uses the memory that its training leaves free. The functions are pure.
+
+The *budget* follows from the moment at which the node has had the least room. So it never grows
+again, and an evaluation that comes once in an hour finds its memory. Each *use* gets all that it
+wishes, or nothing, because some of the shards of a step are worth nothing.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import NamedTuple
+
+SHARE_AT_START = 0.04
+"""The part of the limit that the node may take before the training has shown what it needs. It is
+left over if the limit is 1.05 times the peak."""
+
+GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
+"""The margin that stays free: a part of the training's peak, and a part of the limit."""
+
+
+class Use(enum.IntEnum):
+    """What a node keeps in its memory. The most useful thing comes first."""
+
+    OWN = 0
+    RECEIVED = 1
+    DISK = 2
+    SPARES = 3
+
+
+_NAMES = {
+    Use.OWN: "memory checkpoints",
+    Use.RECEIVED: "the shards of the previous node",
+    Use.DISK: "a copy for the disk",
+    Use.SPARES: "spares",
+}
+_COSTS = {
+    Use.OWN: "A fault that no replica or arena survives returns to a checkpoint on disk",
+    Use.RECEIVED: "The loss of the previous node returns to a checkpoint on disk",
+    Use.DISK: "The training waits while checkpoints are written",
+    Use.SPARES: "A replacement starts only after the fault",
+}
+
+Wishes = Mapping[Use, Mapping[int, int]]
+"""The bytes that each use needs, by slot. A slot that two uses share counts once."""
+
+
+class Room(NamedTuple):
+    """The memory of a node at the moment when its training has left the least of it.
+
+    Attributes:
+        limit_bytes: of the cgroup, or else of the machine.
+        left_bytes: what was free, or taken by a `Use`.
+        has_trained: the node has made its first steps.
+    """
+
+    limit_bytes: int
+    left_bytes: int
+    has_trained: bool
+
+    @property
+    def peak_bytes(self) -> int:
+        """The most that the training and other programs have used."""
+        return max(self.limit_bytes - self.left_bytes, 0)
+
+    @property
+    def budget_bytes(self) -> int:
+        """The memory for all uses. A small job gets half of the rest even on a full machine."""
+        margin = GROWTH * self.peak_bytes + SHARE_FOR_KERNEL * self.limit_bytes
+        budget = max(self.left_bytes - margin, self.left_bytes / 2)
+        return int(budget if self.has_trained else min(budget, SHARE_AT_START * self.limit_bytes))
+
+
+def retain(wishes: Wishes, room: Room) -> frozenset[Use]:
+    """Return the uses that get their memory. One that does not fit leaves room for later ones."""
+    kept: set[Use] = set()
+    for use in sorted(wishes):
+        wanted = {*kept, use}
+        if use is Use.OWN and not room.has_trained:
+            # A first checkpoint that cannot be sent would be the only one for a whole interval.
+            wanted |= wishes.keys() & {Use.RECEIVED}
+        # If one node has no memory checkpoints, no node makes any.
+        is_useless = use is Use.RECEIVED and Use.OWN in wishes.keys() - kept
+        if not is_useless and _num_bytes(wishes, wanted) <= room.budget_bytes:
+            kept.add(use)
+    return frozenset(kept)
+
+
+def _num_bytes(wishes: Wishes, uses: set[Use]) -> int:
+    sizes: dict[int, int] = {}
+    for use in uses:
+        for slot, num_bytes in wishes[use].items():
+            sizes[slot] = max(num_bytes, sizes.get(slot, 0))
+    return sum(sizes.values())
+
+
+def shortage(wishes: Wishes, room: Room) -> str:
+    """Return what the node lacks, and what this costs. "": it lacks nothing, or cannot know yet."""
+    kept = retain(wishes, room)
+    refused = sorted(wishes.keys() - kept)
+    if not refused or not room.has_trained:
+        return ""
+
+    def listed(uses: list[Use]) -> str:
+        return " and ".join(f"{_NAMES[use]} ({_size(_num_bytes(wishes, {use}))})" for use in uses)
+
+    return (
+        f"no memory for {listed(refused)}, because {_size(room.peak_bytes)} of "
+        f"{_size(room.limit_bytes)} were in use. "
+        + (f"The node keeps {listed(sorted(kept))}. " if kept else "")
+        + ". ".join(_COSTS[use] for use in refused)
+    )
+
+
+def _size(num_bytes: int) -> str:
+    return f"{num_bytes / 2**30:.1f} GiB" if num_bytes >= 2**30 else f"{num_bytes / 2**20:.0f} MiB"

@@ -1,0 +1,120 @@
+"""The facts from which the budget of a node follows, in words that all of its processes share.
+
+Each process writes what it wishes, and measures the host before it takes memory. The agent also
+measures at each poll. All of them then ask budget.py, and get the same answer without a message or
+a lock. Whoever has taken memory gives it up again, at a moment when nobody reads it:
+
+* A rank frees its own slots after a commit, and erases the records of the received ones.
+* The writer process frees the received slots that have no record.
+* The agent has the leader end the spares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+from resilient.host_memory import total_and_free_bytes
+from resilient.protocol.node_memory.budget import Room, Use, Wishes, retain
+
+MAX_SLOTS = 640
+
+_OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DISK
+_NO_SLOT = -1  # for the spares
+# Single words are followed by arrays, which have one entry for each slot.
+_LIMIT, _LEFT, _HAS_TRAINED, _IS_SHORT, _SPARES_WISHED, _SPARES_TAKEN, _TAKEN = range(7)
+_WISHED = {use: _TAKEN + (1 + index) * MAX_SLOTS for index, use in enumerate(_OF_SLOTS)}
+NUM_WORDS = _TAKEN + (1 + len(_OF_SLOTS)) * MAX_SLOTS
+
+
+class Ledger:
+    """The bytes that the uses of a node wish and have taken, and the room that is left for them.
+
+    Args:
+        words: begins with NUM_WORDS words of 64 bits, which are zero at first.
+    """
+
+    def __init__(self, words: memoryview) -> None:
+        self._words = words
+
+    # ------------------------------------------------------------ the facts
+
+    def wish(self, use: Use, slots: Iterable[int], num_bytes: int) -> None:
+        """Note that a use needs this size for each of these slots. The wish outlasts a refusal."""
+        for slot in slots:
+            self._words[_WISHED[use] + slot] = num_bytes
+
+    def forget_except(self, slots: Collection[int]) -> None:
+        """Forget the wishes for all other slots, unless they still have memory."""
+        for use in _OF_SLOTS:
+            self.wish(use, self._array(_WISHED[use]).keys() - {*slots, *self._array(_TAKEN)}, 0)
+
+    def taken_bytes(self, slot: int) -> int:
+        return self._words[_TAKEN + slot]
+
+    def set_taken(self, slot: int, num_bytes: int) -> None:
+        """Call this before a slot gets its memory, and after it has lost it. Otherwise a
+        measurement in between would charge this memory to the training."""
+        self._words[_TAKEN + slot] = num_bytes
+
+    def slots(self) -> range:
+        """Return the slots up to the last one that has memory."""
+        return range(self._length(_TAKEN))
+
+    def set_spares(self, wished_bytes: int, taken_bytes: int) -> None:
+        self._words[_SPARES_WISHED], self._words[_SPARES_TAKEN] = wished_bytes, taken_bytes
+
+    @property
+    def total_bytes(self) -> int:
+        """The memory that all uses have taken."""
+        return self._words[_SPARES_TAKEN] + sum(self._array(_TAKEN).values())
+
+    def note_training(self) -> None:
+        """Note that the training has made its first steps."""
+        self._words[_HAS_TRAINED] = True
+
+    def _length(self, start: int) -> int:
+        return -(-len(self._words[start : start + MAX_SLOTS].tobytes().rstrip(b"\0")) // 8)
+
+    def _array(self, start: int) -> dict[int, int]:
+        values = self._words[start : start + self._length(start)].tolist()
+        return {slot: value for slot, value in enumerate(values) if value}
+
+    def read(self) -> tuple[Wishes, Room]:
+        """Return the arguments for the functions of budget.py. A slot never shrinks."""
+        words, wishes = self._words, {}
+        for use in _OF_SLOTS:
+            if sizes := self._array(_WISHED[use]):
+                wishes[use] = {slot: max(its, words[_TAKEN + slot]) for slot, its in sizes.items()}
+        if num_bytes := words[_SPARES_WISHED]:
+            wishes[Use.SPARES] = {_NO_SLOT: num_bytes}
+        return wishes, Room(words[_LIMIT], words[_LEFT], bool(words[_HAS_TRAINED]))
+
+    # ------------------------------------------------------------ the answers
+
+    def refused(self) -> frozenset[Use]:
+        """Measure the host, and return the uses whose wishes do not fit."""
+        words, before_bytes = self._words, self.total_bytes
+        with suppress(OSError):  # the last measurement stays
+            limit_bytes, free_bytes = total_and_free_bytes()
+            left_bytes = free_bytes + max(before_bytes, self.total_bytes)
+            if not words[_LIMIT] or left_bytes < words[_LEFT]:
+                words[_LEFT], words[_LIMIT] = left_bytes, limit_bytes
+        wishes, room = self.read()
+        refused = frozenset(wishes) - retain(wishes, room)
+        words[_IS_SHORT] = bool(refused - {Use.SPARES})
+        return refused
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the last call of `refused`, in any process, has found a slot too many."""
+        return bool(self._words[_IS_SHORT])
+
+    def surplus(self) -> set[int]:
+        """Return the slots that have memory only for refused uses. This measures nothing."""
+        if not self.is_short:
+            return set()
+        wishes, room = self.read()
+        wished = {slot for sizes in wishes.values() for slot in sizes if slot != _NO_SLOT}
+        kept = {slot for use in retain(wishes, room) for slot in wishes[use]}
+        return set(filter(self.taken_bytes, wished - kept))

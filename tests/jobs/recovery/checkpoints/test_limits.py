@@ -1,0 +1,126 @@
+"""A job that fits into the limits of its host is not killed for its copies and its spare."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from resilient.host_memory import memory_cgroups
+from tests.components.state.writing import scan
+from tests.support.waiting import wait_until
+
+STATE_MIB = 128
+LIMITED_SCRIPT = f"""
+import sys, torch, resilient
+from pathlib import Path
+
+limit, free_mib = Path(sys.argv[1]), int(sys.argv[2])
+
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(2, 1)
+    model.frozen = torch.nn.Parameter(torch.ones({STATE_MIB} << 18), requires_grad=False)
+    optimizer = torch.optim.SGD([model.weight], lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 9:
+        if job.step == 3:  # only memory that the rank takes from now on counts
+            limit.write_text(str(free_mib << 20))
+            limit.with_name("cgroup.procs").write_text("0")
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        job.commit()
+
+main()
+"""
+
+
+@pytest.fixture
+def limit() -> Iterator[Path]:
+    """The file with the memory limit of a new cgroup."""
+    try:
+        own = memory_cgroups()[0]
+        group = own.path / f"resilient-test-{os.getpid()}"
+        group.mkdir()
+    except (IndexError, OSError) as error:
+        pytest.skip(f"needs a cgroup for memory: {error}")
+    try:
+        path = group / ("memory.max" if own.is_v2 else "memory.limit_in_bytes")
+        if not path.exists():
+            pytest.skip("new cgroups have no memory limit here")
+        yield path
+    finally:
+        wait_until(lambda: not (group / "cgroup.procs").read_text(), "the cgroup is empty")
+        group.rmdir()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_copies", [0.7, 1.7])
+def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
+    """The kernel would kill a rank that takes more memory than for this number of copies."""
+    directory = tmp_path / "checkpoints"
+    options = ("--standalone", f"--checkpoint-dir={directory}", "--checkpoint-every=8")
+    run = launcher(*options, launcher.script(LIMITED_SCRIPT), limit, int(num_copies * STATE_MIB))
+    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
+    assert run.stderr.count("no memory for memory checkpoints") == 1, run.stderr
+    assert ("The training waits while checkpoints" in run.stderr) == (num_copies < 1), run.stderr
+    assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]
+
+
+GROWING_SCRIPT = """
+import sys, time, psutil, torch, resilient
+from pathlib import Path
+from resilient.host_memory import total_and_free_bytes
+
+MIB, procs = 1 << 20, Path(sys.argv[1])
+for process in psutil.Process(), psutil.Process().parents()[1]:  # the agent comes after the zygote
+    procs.write_text(str(process.pid))
+data = [torch.ones(64 * MIB, dtype=torch.uint8)]
+
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(2, 1)
+    model.frozen = torch.nn.Parameter(torch.ones(12 * MIB), requires_grad=False)
+    optimizer = torch.optim.SGD([model.weight], lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    leak = []
+    while not Path("end").exists():
+        total, free = total_and_free_bytes()
+        if Path("leak").exists() and free > total / 20:
+            leak.append(torch.ones(2 * MIB, dtype=torch.uint8))
+        model(torch.ones(2)).backward()
+        optimizer.step()
+        job.commit()
+        time.sleep(0.01)
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, launcher):
+    """The training takes memory only while 5 % are free, so the node must yield before that."""
+    limit.write_text(str(512 << 20))
+    script = launcher.script(GROWING_SCRIPT), limit.with_name("cgroup.procs")
+    run = launcher("--standalone", "--arena=no", "--memory-checkpoint-every=4", *script)
+
+    def wait_for(condition, what: str) -> None:
+        wait_until(lambda: run.status is not None or condition(), what, lambda: run.stderr)
+
+    def copies() -> dict:
+        return run.ask_status("copies")
+
+    wait_for(lambda: "training on" in run.stderr and len(run.events("WorkerReady")) == 2, "a spare")
+    wait_for(lambda: "memory" in copies()["copies"], "a memory checkpoint")
+    (launcher.base / "leak").touch()
+    wait_for(lambda: "no memory for memory checkpoints" in run.stderr, "the second line")
+    wait_for(lambda: "memory" not in copies()["copies"], "the checkpoints are gone")
+    assert "no memory for memory checkpoints" in copies()["shortage"]
+    assert copies()["setbacks"]["all ranks die"] == "all steps are lost"
+    (launcher.base / "end").touch()
+    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
+    first, *_ = (line for line in run.stderr.splitlines() if "no memory for" in line)
+    assert "no memory for spares" in first and "keeps memory checkpoints" in first
+    assert run.effects("KillWorker")[0]["reason"] == "its node has no memory for it"

@@ -1,0 +1,78 @@
+"""For what a node uses the memory that its training leaves free."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from resilient.protocol.node_memory.budget import Room, Use, Wishes, retain, shortage
+from resilient.protocol.node_memory.checkpoints import slots_of
+
+GB = 10**9
+OWN, RECEIVED, DISK, SPARES = Use
+
+
+def of_shards(num_shards: int, num_bytes: int, spare_bytes: int) -> Wishes:
+    slots = [slots_of(index) for index in range(num_shards)]
+    sizes = [
+        {slot: num_bytes for its in slots for slot in its[use]} for use in (OWN, RECEIVED, DISK)
+    ]
+    return dict(zip(Use, [*sizes, {-1: spare_bytes}], strict=True))
+
+
+@pytest.mark.parametrize(
+    ("free_gb", "kept"),
+    [
+        (2600, {OWN, RECEIVED, DISK, SPARES}),
+        (2000, {OWN, RECEIVED, SPARES}),
+        (1900, {OWN, DISK, SPARES}),
+        (1200, {OWN, SPARES}),
+        (900, {DISK, SPARES}),
+        (10, {SPARES}),
+        (1, set()),
+    ],
+)
+def test_eight_shards_of_60_gb_beside_a_training_of_200_gb(free_gb, kept):
+    room = Room((200 + free_gb) * GB, free_gb * GB, has_trained=True)
+    assert retain(of_shards(8, 60 * GB, 2 * GB), room) == kept
+
+
+def test_the_spares_go_before_the_checkpoints():
+    wishes = {OWN: {0: GB, 1: GB}, SPARES: {-1: GB}}
+    assert retain(wishes, Room(20 * GB, 5 * GB, has_trained=True)) == {OWN, SPARES}
+    assert retain(wishes, Room(20 * GB, 4 * GB + GB // 2, has_trained=True)) == {OWN}
+
+
+def test_a_state_without_shards_goes_to_disk_through_a_slot_of_its_pair():
+    wishes = {OWN: {0: GB, 1: GB}, DISK: {0: GB}}
+    assert retain(wishes, Room(100 * GB, 4 * GB, has_trained=True)) == {OWN, DISK}
+    assert retain(wishes, Room(100 * GB, 2 * GB, has_trained=True)) == {DISK}
+
+
+def test_no_first_checkpoint_begins_that_could_not_be_sent():
+    wishes, room = of_shards(8, 4 * GB, GB), Room(2000 * GB, 1900 * GB, has_trained=False)
+    assert retain(wishes, room) == {DISK, SPARES} and shortage(wishes, room) == ""
+    assert retain(of_shards(8, 2 * GB, GB), room) >= {OWN, RECEIVED}
+
+
+SIZES = st.integers(1, 100 * GB)
+
+
+@given(SIZES, SIZES, st.integers(1, 8), SIZES, st.floats(0, 1), st.booleans())
+def test_a_peak_always_fits_beside_what_is_kept(peak, shard, num_shards, spare, seen, has_trained):
+    """The limit is 1.05 times the peak. Before its first steps, the node has seen only a part."""
+    limit, wishes = int(1.05 * peak), of_shards(num_shards, shard // 1000, spare // 1000)
+    room = Room(limit, limit - (peak if has_trained else int(seen * peak)), has_trained)
+    assert peak + sum(sum(wishes[use].values()) for use in retain(wishes, room)) <= limit
+
+
+def test_one_line_says_what_is_left_and_what_a_fault_costs():
+    room = Room(2200 * GB, 1900 * GB, has_trained=True)
+    assert shortage(of_shards(8, 60 * GB, 300 << 20), room) == (
+        "no memory for the shards of the previous node (894.1 GiB), because 279.4 GiB of 2048.9 "
+        "GiB were in use. The node keeps memory checkpoints (894.1 GiB) and a copy for the disk "
+        "(447.0 GiB) and spares (300 MiB). The loss of the previous node returns to a checkpoint "
+        "on disk"
+    )
+    assert shortage(of_shards(8, GB, GB), room) == ""
