@@ -89,6 +89,7 @@ class WarmServer:
 
         fds: the stdout and the stderr of the process. Any further descriptors are passed to the
         function after `arguments`.
+        env: RLIMIT_FSIZE and RLIMIT_NOFILE also set these soft limits.
         """
         emulator_settings = {k: v for k, v in os.environ.items() if k.startswith("EMULATOR_")}
         request: dict[str, Any] = {

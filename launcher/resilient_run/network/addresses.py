@@ -153,9 +153,9 @@ def parse_port_range(text: str) -> range:
 def allow_many_files() -> None:
     """Raise the limit of open files of this process.
 
-    An agent may need two connections for each other agent, and a store has some for each rank. The
-    usual limit of 1,024 files is only enough for 500 agents. Workers keep the old limit, because
-    they are forked from the zygote, which already exists.
+    An agent may need two connections for each other agent, and a store has some for each rank. So
+    has each rank, whose abort also duplicates them. The usual limit of 1,024 files is only enough
+    for 500 agents, or for about 240 ranks. The workers inherit the limit from the zygote.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     enough = MAX_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_FILES)

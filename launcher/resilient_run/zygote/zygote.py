@@ -58,6 +58,7 @@ from resilient.imports import import_all, with_group_functions
 from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
 from resilient_run.lifeline import Lifeline
+from resilient_run.network.addresses import allow_many_files
 from resilient_run.zygote import scratch, store_process
 from resilient_run.zygote.hugepages import collapse_heap
 
@@ -333,6 +334,7 @@ def _run(channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bo
         die_with_parent(agent_pid)
         if agent_pid == 1:  # the workers must not inherit the handler that `cli.main` has set
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        allow_many_files()
         zygote = _Zygote(channel, launch, agent_pid, is_first)
         if not is_first:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)

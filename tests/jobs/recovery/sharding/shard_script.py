@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import resource
 import signal
 from pathlib import Path
 from typing import Any
@@ -183,6 +184,7 @@ def main(job: resilient.Job) -> None:
                         average.lerp_(param, 0.1)
             fault(job, "end")
     note("shares-memory", str("resilient-arenas" in Path("/proc/self/maps").read_text()))
+    note("open-files", str(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     tensors = nn.ModuleDict(modules).state_dict()
     tensors |= {f"momentum {i}": its["momentum"] for i, its in enumerate(optimizer.state.values())}
     state = {name: getattr(its, "to_local", its.detach)() for name, its in tensors.items()}

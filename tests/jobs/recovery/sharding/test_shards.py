@@ -28,13 +28,15 @@ def whole(unbroken: Callable[..., Run]) -> Callable[..., Run]:
     return partial(unbroken, script=SCRIPT)
 
 
-def broken(launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPIES) -> Run:
+def broken(
+    launch, whole, num_ranks: int, *faults: str, more=(), copies=ALL_COPIES, env=None
+) -> Run:
     """A job with these faults, one after the other, which ends as the unbroken one."""
     expected = whole(*more, num_ranks=num_ranks)
     arguments = (*more, *(f"--fault={fault}" for fault in faults))
     # The search for hangs would open a gate at which a fault waits in vain, and hide this.
     options = copies, "--hang-timeout=off", *(["--arena=yes"] if LARGE in more else [])
-    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=num_ranks)
+    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=num_ranks, env=env)
     run = job.wait()
     assert run.code == 0, run.text()
     struck = {int(path.name.split("-")[2]) for path in run.out.glob("struck-*")}
@@ -80,6 +82,16 @@ def test_a_shard_outlives_its_process(launch, whole):
     assert [point["step"] for point in resume_points_of(run)] == [3, 5, 7, 9]
     assert large_bytes_copied(run) == [0] * 5
     assert (run.out / "shares-memory").read_text().split() == ["True"] * 2
+
+
+@pytest.mark.cpu_only
+def test_limits_on_the_size_and_on_the_number_of_files_do_no_harm(launch, whole):
+    """Only the arena has step 5, and only a memory checkpoint has step 8."""
+    limits = {"RLIMIT_FSIZE": str(100 << 30), "RLIMIT_NOFILE": "256"}
+    faults, copies = ("kill:before:1:5", "kill:middle:0:11"), "--memory-checkpoint-every=8"
+    run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=copies, env=limits)
+    assert [point["step"] for point in resume_points_of(run)] == [5, 8]
+    assert min(map(int, (run.out / "open-files").read_text().split())) > 256
 
 
 @pytest.mark.parametrize(("replicas", "num_ranks"), [("ddp", 2), slow("hsdp", 4)])
