@@ -11,6 +11,7 @@ import torch
 
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.state.blocks import pinning
 from resilient.state.places.checkpoint_files import DiskRequest
 from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.places.part_files import PartImage, view_of
@@ -130,8 +131,11 @@ def test_what_is_written_after_the_fence_is_not_in_the_copy(kind: str) -> None:
         assert torch.equal(copied, before[name] + 1), name
 
 
-def test_a_state_is_copied_to_the_memory_of_the_node(kind: str, figure: Figure) -> None:
+def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monkeypatch) -> None:
     tensors, memory = parts_of_a_state(kind), NodeMemory.create()
+    tensors["t3"] = tensors["t3"].T
+    if IS_EMULATED or kind == "cpu":  # each large tensor of this small state lies on a border
+        monkeypatch.setattr(pinning, "PIECE_BYTES", 1 << 16)
     memory.ledger.note_training()
     checkpoints = MemoryCheckpoints(memory, 0, print)
     checkpoints.enter(0, 0, 0, [(0, 0)])

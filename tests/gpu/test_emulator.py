@@ -121,6 +121,42 @@ def test_the_state_of_the_generator_repeats_random_numbers(python):
     )
 
 
+def test_a_copy_cannot_cross_the_border_between_two_pinned_blocks(python):
+    python(
+        """
+        import mmap
+        source, runtime = torch.ones(1 << 17, dtype=torch.uint8, device="cuda"), torch.cuda.cudart()
+        host = torch.frombuffer(mmap.mmap(-1, len(source)), dtype=torch.uint8)
+        for half in host.chunk(2):
+            assert not int(runtime.cudaHostRegister(half.data_ptr(), len(half), 0))
+        assert half.copy_(source[: len(half)]).all()
+        with pytest.raises(RuntimeError, match="invalid argument"):
+            host.copy_(source, non_blocking=True)
+        """
+    )
+
+
+@only_emulated
+def test_nvml_waits_while_memory_is_pinned(python, monkeypatch, tmp_path):
+    (directory := tmp_path / "gpus").mkdir()
+    monkeypatch.setenv("EMULATOR_DIR", str(directory))
+    python(
+        """
+        import mmap, threading, time
+        from tests.gpu import emulator
+        torch.ones(1, device="cuda")
+        host = torch.frombuffer(mmap.mmap(-1, 1 << 31), dtype=torch.uint8)
+        register, began_ns = torch.cuda.cudart().cudaHostRegister, time.monotonic_ns()
+        assert int(register(host.data_ptr(), len(host), 0))
+        threading.Thread(target=register, args=(host.data_ptr(), 2 * 10**9, 0)).start()
+        while not (until_ns := emulator.usages(os.environ["EMULATOR_DIR"])[0][1].pins_until_ns):
+            pass
+        assert torch.cuda._raw_device_count_nvml() > 0
+        assert time.monotonic_ns() >= until_ns >= began_ns + 2 * 10**8
+        """
+    )
+
+
 @only_emulated
 def test_the_host_runs_ahead_and_a_missing_wait_shows(python, monkeypatch):
     copy = """

@@ -33,6 +33,7 @@ from torch import UntypedStorage
 
 from resilient.host_memory import free_memory_bytes
 from resilient.protocol.node_memory.arenas import TICKETS, NodeArenas
+from resilient.state.blocks import pinning
 from resilient.state.blocks.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.stderr import say
 
@@ -159,11 +160,8 @@ def map_tickets(node: NodeArenas) -> torch.Tensor:
     """Return the tickets by arena and side, in pinned memory, or raise OSError."""
     size = rounded_up(len(TICKETS), mmap.PAGESIZE)
     os.posix_fallocate(node.fd, TICKETS.start, size)
-    address, portable = _map_file(node.fd, TICKETS.start, size).start, 1
-    if error := int(torch.cuda.cudart().cudaHostRegister(address, size, portable)):
-        with suppress(RuntimeError):  # otherwise the next kernel of the script reports the error
-            torch.ones(1, device="cuda")
-        raise OSError(f"the tickets cannot be pinned (CUDA error {error})")
+    address = _map_file(node.fd, TICKETS.start, size).start
+    pinning.pin(address, size)
     memory = (ctypes.c_char * size).from_address(address)
     return torch.frombuffer(memory, dtype=torch.int64).view(-1, 2)
 

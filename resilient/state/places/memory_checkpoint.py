@@ -60,6 +60,7 @@ from resilient.protocol.setbacks import (
     expected_between_s,
     steps_between_copies,
 )
+from resilient.state.blocks import pinning
 from resilient.state.encoding import decode, encode
 from resilient.state.parts import Part
 from resilient.state.places.checkpoint_files import DiskRequest
@@ -858,28 +859,34 @@ class _MappedSlot:
         self.flat = flat = torch.frombuffer(data, dtype=torch.uint8)
         self._is_pinned = torch.cuda.is_initialized()
         self._forms: list[tuple[int, torch.dtype, torch.Size]] = []
-        self._views: list[Tensor] = []
+        self._places: list[tuple[Tensor, int, pinning.Index]] = []  # and the tensor, and its part
         if self._is_pinned:
-            runtime, portable = torch.cuda.cudart(), 1
-            error = runtime.cudaHostRegister(flat.data_ptr(), flat.numel(), portable)
-            torch.cuda.check_error(error)
+            pinning.pin(flat.data_ptr(), flat.numel())
         else:
             flat[::4096].max()  # so that the first copy does not wait for the page table
 
     def pairs(self, pieces: Iterable[tuple[int, Piece]]) -> list[tuple[Tensor, Tensor]]:
-        """Return (place, tensor) for the tensors among these pieces of an image.
+        """Return (place, source) for the tensors among these pieces of an image.
 
-        The places are cached, because creating them delays the training.
+        A tensor has several places if it lies on a border of the pinned memory. The places are
+        cached, because creating them delays the training.
         """
         tensors = [(start, its) for start, its in pieces if not isinstance(its, bytes)]
         if (forms := [(start, its.dtype, its.shape) for start, its in tensors]) != self._forms:
-            self._forms, self._views = forms, [view_of(self.data, *its) for its in forms]
-        return [(view, its) for view, (_, its) in zip(self._views, tensors, strict=True)]
+            self._forms, self._places = forms, []
+            for number, (start, dtype, shape) in enumerate(forms):
+                view = view_of(self.data, start, dtype, shape)
+                for index in pinning.within_pieces(start, shape, dtype.itemsize):
+                    self._places.append((view[index] if index else view, number, index))
+        return [
+            (place, tensors[number][1][index] if index else tensors[number][1])
+            for place, number, index in self._places
+        ]
 
     def close(self) -> None:
         """Unregister the pinned memory, because the next mapping may get the same addresses."""
         if self._is_pinned:
-            torch.cuda.check_error(torch.cuda.cudart().cudaHostUnregister(self.flat.data_ptr()))
+            pinning.unpin(self.flat.data_ptr(), self.flat.numel())
 
 
 class _ReadBack:

@@ -26,6 +26,7 @@ class Usage(ctypes.Structure):
         ("num_splits", ctypes.c_int64),
         ("registered_bytes", ctypes.c_int64),
         ("num_uses_after_free", ctypes.c_int64),
+        ("pins_until_ns", ctypes.c_int64),
     )
 
 

@@ -24,7 +24,7 @@ constexpr int MAX_GPUS = 8;
 struct Usage {
   std::atomic<int64_t> used_bytes[MAX_GPUS], has_context[MAX_GPUS];
   std::atomic<int64_t> num_syncs, to_device_bytes, to_host_bytes, nccl_bytes, num_communicators;
-  std::atomic<int64_t> num_splits, registered_bytes, num_uses_after_free;
+  std::atomic<int64_t> num_splits, registered_bytes, num_uses_after_free, pins_until_ns;
 };
 extern Usage* usage;
 

@@ -90,18 +90,27 @@ Usage* map_usage() {
   return (Usage*)mmap(nullptr, sizeof(Usage), PROT_READ | PROT_WRITE, flags, fd, 0);
 }
 
-int64_t used_bytes(int gpu) {
+// Visits the usage of each living process that shares the GPUs with this one.
+void for_each_usage(std::function<void(const Usage&)> visit) {
   const char* directory = getenv("EMULATOR_DIR");
-  if (!directory) return usage->used_bytes[gpu];
-  int64_t sum = 0;
+  if (!directory) return usage ? visit(*usage) : void();
   for (auto& file : std::filesystem::directory_iterator(directory)) {
     Usage theirs;
     int fd = open(file.path().c_str(), O_RDONLY | O_CLOEXEC);
     bool is_alive = flock(fd, LOCK_SH | LOCK_NB) != 0;
-    if (is_alive && read(fd, &theirs, sizeof theirs) > 0) sum += theirs.used_bytes[gpu];
+    if (is_alive && read(fd, &theirs, sizeof theirs) > 0) visit(theirs);
     close(fd);
   }
+}
+
+int64_t used_bytes(int gpu) {
+  int64_t sum = 0;
+  for_each_usage([&](const Usage& its) { sum += its.used_bytes[gpu]; });
   return sum;
+}
+
+void wait_for_pinning(const Usage& its) {
+  std::this_thread::sleep_until(Clock::time_point(std::chrono::nanoseconds(its.pins_until_ns)));
 }
 
 // Like cuInit, this reads the environment once, starts a thread, and makes forks useless.
@@ -319,10 +328,14 @@ cudaError_t cudaFree(void* pointer) {
   usage->used_bytes[visible_gpus[block.device]] -= block.num_bytes;
   return cudaSuccess;
 }
+// This takes 0.1 s for each GB, in which NVML waits. As in Linux 6.11 to 6.13, 2 GiB are too much.
 cudaError_t cudaHostRegister(void* pointer, size_t num_bytes, unsigned) {
   NEEDS_CONTEXT;
-  if (!num_bytes) return result(cudaErrorInvalidValue);
+  if (!num_bytes || num_bytes >> 31) return result(cudaErrorInvalidValue);
   if (block_of(pointer)) return result(cudaErrorHostMemoryAlreadyRegistered);
+  int64_t duration_ns = is_hollow(num_bytes) ? 0 : num_bytes / 10;
+  usage->pins_until_ns = Clock::now().time_since_epoch().count() + duration_ns;
+  wait_for_pinning(*usage);
   Lock lock(mutex);
   blocks[uintptr_t(pointer)] = {num_bytes, PINNED};
   return cudaSuccess;
@@ -355,6 +368,9 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t num_bytes, cudaMemcpyKind,
                             cudaStream_t stream) {
   NEEDS_CONTEXT;
+  for (auto* host : {(const char*)to, (const char*)from})  // it must stay in its pinned block
+    if (const Block* block = num_bytes && !is_on_device(host) ? block_of(host) : nullptr)
+      if (block != block_of(host + num_bytes - 1)) return result(cudaErrorInvalidValue);
   if (!is_on_device(from)) usage->to_device_bytes += num_bytes;
   if (!is_on_device(to)) usage->to_host_bytes += num_bytes;
   Untimed untimed;
@@ -626,7 +642,9 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function
 // With NVML, torch counts the GPUs without initialising CUDA, and describes a full memory.
 int nvmlInit() { return 0; }
 int nvmlInit_v2() { return 0; }
-int nvmlDeviceGetCount_v2(unsigned* count) { return *count = num_gpus(), 0; }
+int nvmlDeviceGetCount_v2(unsigned* count) {
+  return for_each_usage(wait_for_pinning), *count = num_gpus(), 0;
+}
 int nvmlDeviceGetHandleByPciBusId_v2(const char*, void**) { return 0; }
 int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void*) { return *count = 0, 0; }
 int nvmlDeviceGetNvLinkRemoteDeviceType() { return not_supported(); }
