@@ -49,6 +49,9 @@ LINKS_EVERY_S = 2.0
 LONG_EVERY = 180
 """The number of health intervals between two runs of the long checks. By default, this is half an
 hour."""
+PINNING_S_PER_BYTE, MIN_PATIENCE_S = 1e-10, 60.0
+"""NVML does not answer while any process pins memory (TensorRT-LLM issue 17429), which takes 0.1 s
+for each GB (vllm issue 51080). So it may be silent for as long as all memory of the host takes."""
 
 
 class Health:
@@ -65,6 +68,7 @@ class Health:
         is_idle: Callable[[], bool],
         variables: Callable[[], Mapping[str, str]],
         budgeted_bytes: Callable[[], int],
+        step: Callable[[], int | None],
     ) -> None:
         """Prepare the checks, which begin with `look`.
 
@@ -78,6 +82,7 @@ class Health:
             variables: returns the environment of a rank.
             budgeted_bytes: returns the memory that the node gives up under pressure. It counts as
                 free. It is called in a thread.
+            step: returns the newest step of the ranks of this node, or None if it has no ranks.
         """
         self._options, self._node, self._num_slots = options, options.node, options.num_slots
         self._see, self._say, self._drain = see, say, drain
@@ -90,7 +95,10 @@ class Health:
         self._held: list[ev.HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
         self._is_idle, self._variables = is_idle, variables
-        self._budgeted_bytes = budgeted_bytes
+        self._budgeted_bytes, self._step = budgeted_bytes, step
+        self._last_step: int | None = None
+        self._answered_s = self._stepped_s = time.monotonic()
+        self._may_be_busy = self._has_named_silence = False
         self._link_problem = ""
         self._long_run: custom_checks.LongChecks | None = None
         self._long_checks: list[Check] = []  # the newest results
@@ -139,7 +147,25 @@ class Health:
             # No round runs meanwhile, because it would take the load of a long check for a fault.
             if time.monotonic() >= self._long_due_s and self._is_idle():
                 await self._run_long_checks()
+            self.watch_driver(time.monotonic())
             self.take(await self._round())
+
+    def watch_driver(self, now_s: float) -> None:
+        """Decide whether the next round blames the driver for its silence. On a node with ranks,
+        it does so only if the steps have stopped for as long."""
+        memory_bytes = (self._before and self._before.memory_bytes) or 0
+        patience_s, step = max(PINNING_S_PER_BYTE * memory_bytes, MIN_PATIENCE_S), self._step()
+        if step != self._last_step:
+            self._last_step, self._stepped_s = step, now_s
+        if not self._gpus.is_silent:
+            self._answered_s, self._has_named_silence = now_s, False
+        silent_s, still_s = now_s - self._answered_s, now_s - self._stepped_s
+        self._may_be_busy = step is not None and min(silent_s, still_s) < patience_s
+        if self._may_be_busy and silent_s >= patience_s and not self._has_named_silence:
+            self._has_named_silence = True
+            self._say(
+                f"the GPUs are not checked, because NVML has been silent for {silent_s:.0f} s"
+            )
 
     # ------------------------------------------------------------ long checks
 
@@ -263,7 +289,8 @@ class Health:
         checks = self._remember("host", judge(host, self._before))
         self._before = host
         left_s = by_s - time.monotonic()
-        checks += self._remember("gpu", self._gpus.checks(self._num_slots, ours, left_s))
+        of_gpus = self._gpus.checks(self._num_slots, ours, left_s, may_be_busy=self._may_be_busy)
+        checks += self._remember("gpu", of_gpus)
         for what, run in runs:
             checks += self._remember(what, run.result())
         return checks

@@ -138,6 +138,7 @@ class Agent:
             is_idle=self._is_idle,
             variables=lambda: environment.of_network(options, self.pool.network_variables),
             budgeted_bytes=lambda: self.pool.memory.ledger.total_bytes,
+            step=self._newest_step,
         )
         self.node_tests = NodeTests(
             options,
@@ -632,6 +633,10 @@ class Agent:
     def _has_ranks(self) -> bool:
         plan = self.state.plans.newest
         return plan is not None and self.options.node in plan.nodes
+
+    def _newest_step(self) -> int | None:
+        """Return the newest step of any script on this node, or None if it has no ranks."""
+        return max(self.pool.describe()["steps"].values(), default=None)
 
     def _is_idle(self) -> bool:
         """Return whether this is a standby node whose GPUs are free. A worker that has had a rank

@@ -1,8 +1,8 @@
 """Reads the state of the GPUs through NVML, without waiting for a driver that hangs.
 
 A call into NVML that hangs cannot be interrupted. So another process makes these calls
-(`nvml_probe`). If it does not answer in time, this is itself a sign that the node should not train.
-The process then stays until the driver releases it.
+(`nvml_probe`). If it does not answer in time, this is itself a sign that the node should not train,
+unless its ranks keep the driver busy. The process then stays until the driver releases it.
 """
 
 from __future__ import annotations
@@ -94,6 +94,11 @@ class Gpus:
         self._last = Readings()
         self._before: dict[str, Device] = {}
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether the last request has no answer yet."""
+        return self._is_awaited
+
     def ask(self, ours: Iterable[int] = ()) -> None:
         """Request a reading, so that the caller can do something else before it calls `read`.
 
@@ -161,17 +166,20 @@ class Gpus:
         num_slots: int | None = None,
         ours: Iterable[int] = (),
         timeout_s: float = TIMEOUT_S,
+        *,
+        may_be_busy: bool = False,
     ) -> list[Check]:
         """Read and judge all devices.
 
         num_slots: the number of local ranks. Rank i uses the i-th device of CUDA_VISIBLE_DEVICES.
         None: there are as many ranks as devices.
+        may_be_busy: a missing answer says nothing, because a rank may keep the driver busy.
         """
         found = self.read(ours, timeout_s)
-        if found.state is ProbeStatus.STUCK:
+        if found.state is ProbeStatus.STUCK and not (may_be_busy and self.is_silent):
             why = "the driver hangs, or does not fit its library: restart the machine"
             return [Check("gpu.answers", found.problem, HealthVerdict.EXCLUDE, why)]
-        if found.state is ProbeStatus.LATE:
+        if found.state in (ProbeStatus.LATE, ProbeStatus.STUCK):
             return [Check("gpu.answers", found.problem, HealthVerdict.UNKNOWN)]
         if found.state is ProbeStatus.ABSENT:
             reading = f"no GPU checks: {found.problem}"

@@ -27,15 +27,18 @@ class FailoverInputs(Health):
         self.events: list[object] = []
         self.reasons: list[str] = []
         self.budgeted_bytes = 0
+        self.step: int | None = None
+        self.lines: list[str] = []
         super().__init__(
             replace(OPTIONS, health_check=checks, checkpoint_dir=checkpoint_dir),
             see=self.events.append,
-            say=lambda text: None,
+            say=self.lines.append,
             processes=lambda: [],
             drain=self.reasons.append,
             is_idle=lambda: True,
             variables=dict,
             budgeted_bytes=lambda: self.budgeted_bytes,
+            step=lambda: self.step,
         )
 
     def round(self, times: int = 1) -> list[str]:
@@ -89,6 +92,27 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
 
     monkeypatch.setattr(rounds, "read_host", hangs)
     assert any(check.name == "gpu.ecc" for check in health._read())
+
+
+@pytest.mark.parametrize(
+    ("steps", "num_rounds"),
+    [([None] * 20, 2), ([7] * 20, 8), ([*range(9), *[8] * 11], 16), (range(20), None)],
+    ids=["no_ranks", "no_steps", "the_steps_stop", "the_steps_go_on"],
+)
+def test_a_silent_driver_is_blamed_only_if_the_steps_stop_too(
+    nvml, health, monkeypatch, steps, num_rounds
+) -> None:
+    """The rounds are 10 s apart, and to pin the memory of this host would take 60 s."""
+    monkeypatch.setattr(rounds, "read_host", lambda *_, **__: Host(600 * 10**9, 10**11))
+    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
+    nvml(H100, hang=True)
+    drained = []
+    for number, health.step in enumerate(steps):
+        health.watch_driver(10.0 * number)
+        health.round()
+        drained += [number + 1] * len(health.reasons)
+    assert min(drained, default=None) == num_rounds
+    assert sum("are not checked" in line for line in health.lines) == (steps[1] == 1)
 
 
 def test_memory_that_the_node_would_give_up_counts_as_free(health, monkeypatch) -> None:
