@@ -202,6 +202,8 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
                 f"with {setting}, torch ends each process whose collective fails. After a fault, "
                 "these processes are replaced, which takes longer"
             )
+        for line in nccl.unsafe_settings() if rank == 0 else ():
+            say(line)
         shared = _agree_on_sharing(store, rank, shares_device())
     _unstack_excepthook()
     backend = _backend(device, shared=shared)

@@ -85,6 +85,14 @@ READ_ONCE = tuple(name for name in SETTINGS if name.startswith("NCCL_"))
 _FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT")
 """Variables whose old values are overwritten. Launchers and scripts set them to enforce
 timeouts, which is the task of the agent here."""
+_RISKS = {
+    "NCCL_NVLS_ENABLE": "an abort can cause errors on other ranks that look like broken GPUs",
+    "NCCL_RUNTIME_CONNECT": "a fault during a first collective can cost the ranks that wait in it",
+    "NCCL_LOCAL_REGISTER": "an abort can wait for a frozen rank, and then costs its own rank",
+    # See proxy.cc in NCCL 2.30. This setting is on by default.
+    "NCCL_CUMEM_ENABLE": "an abort waits for the other ranks of the node, also for a frozen one",
+}
+"""What happens if the user turns a setting in `SETTINGS` on, or another one off."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
 # A build for CPUs has no back end, and torch 2.13 only the old one. `_connect` refuses others.
 _OLD, _NEW = (
@@ -138,6 +146,16 @@ def undone_by() -> str:
     if os.environ.get("TORCH_NCCL_DESYNC_DEBUG", "").lower() in _TRUE:
         return "TORCH_NCCL_DESYNC_DEBUG"
     return ""
+
+
+def unsafe_settings() -> list[str]:
+    """Return a line for each setting of the user with which an abort can cost a survivor."""
+    lines = []
+    for name, risk in _RISKS.items():
+        value, is_safe_if_off = os.environ.get(name, "").strip(), name in SETTINGS
+        if value and (value == "0") != is_safe_if_off:
+            lines.append(f"with {name}={value}, {risk}. Leave this variable unset if you can")
+    return lines
 
 
 def communicators() -> list[Any]:

@@ -194,6 +194,23 @@ def test_what_brings_torchs_watchdog_back_is_known(
 
 
 @pytest.mark.parametrize(
+    ("setting", "is_unsafe"),
+    [
+        ("NCCL_NVLS_ENABLE=2", True),
+        ("NCCL_NVLS_ENABLE=0", False),
+        ("NCCL_RUNTIME_CONNECT=1", True),
+        ("NCCL_LOCAL_REGISTER=1", True),
+        ("NCCL_CUMEM_ENABLE=0", True),
+        ("NCCL_CUMEM_ENABLE=1", False),
+    ],
+)
+def test_a_setting_that_makes_aborts_unsafe_is_named(monkeypatch, setting, is_unsafe) -> None:
+    monkeypatch.setattr(os, "environ", dict([setting.split("=")]))
+    nccl.set_up()
+    assert [setting in line for line in nccl.unsafe_settings()] == [True] * is_unsafe
+
+
+@pytest.mark.parametrize(
     ("ranks", "devices", "own", "expected"),
     [("2", 1, False, True), ("2", 2, False, False), ("2", 1, True, False), ("1", 1, False, False)],
 )
