@@ -6,8 +6,8 @@ communicator ends these kernels. There are three problems:
 * An aborted kernel ends without an error, but its results are wrong, also on other ranks. So
   results count only after a vote, see votes.py.
 * The creation of a communicator waits for all ranks, and cannot be aborted. Torch does it in the
-  training thread, often only at the first collective. So `take_over_groups` creates each
-  communicator together with its process group, in a thread that the training thread can abandon.
+  training thread. So `take_over_groups` creates each communicator in a thread that the training
+  thread can abandon. A group that nobody uses gets none, because one takes about 500 MB.
 * The abort itself can hang, in the driver or because one communicator depends on another one. So
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
   the process must be replaced.
@@ -43,6 +43,7 @@ from resilient.torch_private.names import NEEDED_BY_NCCL
 from resilient.torch_private.process_groups import (
     around_each_new_group,
     backend_of,
+    is_in_batch,
     num_collectives,
     process_groups,
 )
@@ -100,6 +101,12 @@ _OLD, _NEW = (
     for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2")
 )
 _BACKENDS = _OLD + _NEW
+COMMUNICATOR_BYTES = 500 << 20
+"""The usual GPU memory of a communicator (NCCL pull request 2366)."""
+_CONNECTED_AT_ONCE = re.compile("^default_pg$|(^|_)(pp|pipeline)(_|$)", re.IGNORECASE)
+"""The descriptions of the groups that begin with single messages: the default one in a restore, and
+that of a pipeline. Torch would create a communicator for each pair of their ranks."""
+_HOOK_ID = 0x7265_7369
 _IN_USE_S = 2.0
 """After this time, work on the device is taken to wait for a communicator that was revoked."""
 _FAILURE = re.compile(r"NCCL .*(failed|timed out|aborted|Async Error)")
@@ -177,8 +184,13 @@ def num_started() -> int:
     return sum(map(num_collectives, communicators()))
 
 
+def num_in_use() -> int:
+    """Return in how many groups this rank has started collectives over NCCL."""
+    return len(_counts_by_group())
+
+
 def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> None:
-    """Create the communicator of each new process group at once, and fill `unconfirmed`.
+    """Let an abort end each wait for a new communicator, and fill `unconfirmed`.
 
     Call this once in a process. It also applies to the groups that the script creates.
 
@@ -364,7 +376,8 @@ def _note(group: Any, value: Any) -> None:
 
 
 def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
-    """Create the communicator of a new group. Single messages in the group then use it, too.
+    """Create the communicator of a new group, now or at its first use. Single messages in the group
+    then use it, too.
 
     Args:
         is_bound: the script has passed `device_id`, for this group or for the default one.
@@ -386,7 +399,45 @@ def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
             group.bound_device_id = None
     # A single rank waits for nobody. With a bound device, torch has created the communicator.
     elif isinstance(backend, _OLD) and group.size() > 1 and not is_bound:
-        backend.eager_connect_single_device(device)
+        has_hooks = hasattr(group, "register_pre_hook")  # since torch 2.14
+        if has_hooks and not _CONNECTED_AT_ONCE.search(group.group_desc):
+            group.register_pre_hook(_HOOK_ID, _FirstUse(group, device).connect)
+        else:
+            backend.eager_connect_single_device(device)
+
+
+class _FirstUse:
+    """Connects a group of the old back end before the first operation that all its ranks make.
+
+    Torch calls the hook for DDP and for compiled code, too. The hook stays, because torch cannot
+    remove it while any thread uses the group. It must not refer to the group, which owns it.
+    """
+
+    def __init__(self, group: Any, device: torch.device) -> None:
+        self._backend, self._name, self._device = (
+            backend_of(group, "cuda"),
+            group.group_name,
+            device,
+        )
+        self._has_gloo = backend_of(group, "cpu") is not None
+        self._is_connected = False
+
+    def connect(self, operation: Any) -> None:
+        if self._is_connected or not self._needs_communicator(operation):
+            return
+        if not num_collectives(self._backend):  # else a barrier with `device_ids` has connected it
+            self._backend.eager_connect_single_device(self._device)
+        self._is_connected = True
+
+    def _needs_communicator(self, operation: Any) -> bool:
+        if not (tensors := operation.input_tensors or operation.output_tensors):
+            return not self._has_gloo  # a barrier prefers gloo
+        is_single = operation.name.name in ("SEND", "RECV") and not is_in_batch(self._name)
+        # The other ranks of a larger group may never come, so torch connects only these two.
+        return tensors[0].is_cuda and (not is_single or self._backend.size() == 2)
+
+
+waits.never_compile(_FirstUse.connect, with_callees=True)
 
 
 @waits.reported

@@ -103,6 +103,11 @@ def end_interrupted_batches() -> None:
                 backend._group_end()
 
 
+def is_in_batch(group_name: str) -> bool:
+    """Return whether this group collects operations now, as for `batch_isend_irecv`."""
+    return any(its.group_name == group_name for its in [*distributed_c10d._world.pg_coalesce_state])
+
+
 def is_making_group() -> bool:
     """Return whether a thread of this process creates a process group now."""
     for frame in sys._current_frames().values():

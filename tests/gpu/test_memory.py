@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.devices.nccl import COMMUNICATOR_BYTES
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus
 from tests.jobs.recovery.harness import Run
@@ -24,12 +25,16 @@ def used(run: Run) -> dict[str, float]:
     return {name: max(first[name], second[name]) for name in first}
 
 
-def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch, unbroken):
+def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch, unbroken, figure):
     run = launch(KILL, "--memory-checkpoint-every=0", script=SCRIPT, num_ranks=2).wait()
     assert run.generations == 2, run.text()
     ours, plain = used(run), used(unbroken("plain", script=SCRIPT, num_ranks=2))
     assert ours["loss"] == plain["loss"] and ours["peak"] <= 1.05 * plain["peak"]
-    if IS_EMULATED:  # a restart loads at least the first weights, and a recovery small tensors only
+    for name, its in ("torchrun", plain), ("resilient-run", ours):
+        figure(f"context, libraries and two communicators, {name}", its["outside"] / 2**20, "MiB")
+    if IS_EMULATED:
+        assert ours["outside"] == plain["outside"] == 2 * COMMUNICATOR_BYTES
+        # A restart loads at least the first weights, and a recovery small tensors only.
         assert ours["states_through_host"] < 0.01 < 1 / 3 < plain["states_through_host"]
 
 

@@ -102,6 +102,68 @@ def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel
         compare(run.out, expected.out, exactly=True, num_untold=1)
 
 
+FIRST_USES = """
+import json, os, torch, torch.distributed as dist, resilient
+import torch.distributed._functional_collectives as functional
+from resilient.devices import nccl
+from tests.gpu import emulator
+
+def create(*args, create=nccl._create):
+    in_thread.append(None)
+    create(*args)
+
+def count():
+    usage = dict(emulator.usages(os.environ["EMULATOR_DIR"]))[os.getpid()]
+    return torch.tensor([usage.num_communicators, len(in_thread)])
+
+in_thread, nccl._create = [], create
+
+@resilient.train
+def main(job):
+    x, y, rank = torch.ones(3, device=job.device), torch.ones(3, device=job.device), job.rank
+
+    def ring(group):
+        messages = (dist.isend, x, (rank + 1) % 3), (dist.irecv, y, (rank - 1) % 3)
+        for work in dist.batch_isend_irecv([dist.P2POp(*its, group) for its in messages]):
+            work.wait()
+
+    def message(group):
+        if rank < 2:
+            dist.recv(y, 0, group) if rank else dist.send(x, 1, group)
+
+    uses = {
+        "host": lambda group: (dist.all_reduce(torch.ones(1), group=group), dist.barrier(group)),
+        "functional": lambda group: functional.all_reduce(x, "sum", group).wait(),
+        "ddp": lambda group: torch.nn.parallel.DistributedDataParallel(
+            torch.nn.Linear(1, 1, device=job.device), process_group=group
+        ),
+        "batch": lambda group: (ring(group), message(group), dist.all_reduce(x, group=group)),
+        "pair": message,
+        "barrier": dist.barrier,
+        "messages first": lambda group: (message(group), ring(group), message(group)),
+    }
+    added = {}
+    for name, use in uses.items():
+        before = count()
+        use(dist.new_group([0, 1] if name == "pair" else None, backend={"barrier": "nccl"}.get(name)))
+        added[name] = (count() - before).tolist()
+    torch.cuda.synchronize()
+    if rank == 0:
+        print(json.dumps(added))
+
+main()
+"""
+
+
+@only_emulated
+@pytest.mark.skipif(IS_NEW, reason="this back end connects each group at once, also under torchrun")
+def test_a_group_connects_at_its_first_use_in_a_thread_that_can_be_abandoned(launch, launcher):
+    run = launch(script=launcher.script(FIRST_USES), num_ranks=3).wait()
+    assert run.code == 0 and run.generations == 1, run.text()
+    in_thread = dict.fromkeys(("functional", "ddp", "batch", "pair", "barrier"), [1, 1])
+    assert json.loads(run.stdout) == {"host": [0, 0], **in_thread, "messages first": [2, 1]}
+
+
 OWN_GROUPS = """
 import os, signal, sys, torch, torch.distributed as dist
 if "late import" not in sys.argv:
@@ -198,7 +260,7 @@ def test_an_error_that_stays_with_a_gpu_is_not_blamed_on_the_script(launch):
 
 @pytest.fixture
 def small_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "200")
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "700")
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ struct ncclComm {
 };
 
 namespace {
-constexpr int64_t COMMUNICATOR_BYTES = 16 << 20;
+constexpr int64_t COMMUNICATOR_BYTES = 500 << 20;
 enum Direction { SEND = POLLOUT, RECEIVE = POLLIN };
 struct Message {
   Direction direction;

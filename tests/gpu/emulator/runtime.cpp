@@ -60,7 +60,7 @@ thread_local cudaError_t last_error;
 thread_local int current_device;
 
 int num_gpus() { return setting("EMULATOR_GPUS", MAX_GPUS); }
-int64_t capacity_bytes() { return setting("EMULATOR_MEMORY_MIB", 4096) << 20; }
+int64_t capacity_bytes() { return setting("EMULATOR_MEMORY_MIB", 6144) << 20; }
 cudaError_t result(cudaError_t error) { return error ? last_error = error : error; }
 
 // Starts a thread that takes no signals, because they are meant for the threads of Python.

@@ -14,6 +14,7 @@ from torch.distributed import distributed_c10d
 
 from resilient import Job
 from resilient.devices import groups, nccl
+from resilient.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()
@@ -33,21 +34,26 @@ parser.add_argument("--bad-gpu", type=int, help="this GPU fails in each step fro
 parser.add_argument("script")
 ARGS = parser.parse_args()
 ballast: list[torch.Tensor] = []
-members: list[int] = []  # of the group that is being created, if it is that of --creation
+members: list[int] = []  # of the group of --creation, until it has its communicator
+targets: list[object] = []  # its back end, as soon as the group exists
 
 
 def make_group(size, rank, ranks, *args, make=distributed_c10d._new_process_group_helper, **kwargs):
-    is_target = kwargs["group_desc"] == ARGS.creation.partition(":")[0]
-    members[:] = (ranks or range(size)) if is_target else ()
-    return make(size, rank, ranks, *args, **kwargs)
+    is_member = not ranks or int(os.environ["RANK"]) in ranks
+    if kwargs["group_desc"] != ARGS.creation.partition(":")[0] or not is_member:
+        return make(size, rank, ranks, *args, **kwargs)
+    members[:], targets[:] = ranks or range(size), ()
+    group, store = make(size, rank, ranks, *args, **kwargs)
+    targets.append(backend_of(group, "cuda"))
+    return group, store
 
 
 def create(is_aborting, backend, call, create=nccl._create) -> None:
     """Strike in the first call for the group. Gloo has connected its ranks by then."""
     how = ARGS.creation.partition(":")[2]
-    others = [ARGS.out / f"creations-{rank}" for rank in members]
-    members.clear()
-    if others:
+    if members and targets in ([], [backend]):
+        others = [ARGS.out / f"creations-{rank}" for rank in members]
+        members.clear()
         with open(ARGS.out / f"creations-{os.environ['RANK']}", "a") as file:
             file.write(".")
             is_second = file.tell() == 2
@@ -60,8 +66,8 @@ def create(is_aborting, backend, call, create=nccl._create) -> None:
 
 
 def take_half(job: Job) -> None:
-    """Take more than half of the GPU, and never free it. So a process can do this only once."""
-    num_bytes = int(0.6 * torch.cuda.mem_get_info()[1])
+    """Take over half of what was free, and never free it. So a process can do this only once."""
+    num_bytes = ballast[0].nbytes if ballast else int(0.6 * torch.cuda.mem_get_info()[0])
     ballast.append(torch.empty(num_bytes, dtype=torch.uint8, device=job.device))
 
 
