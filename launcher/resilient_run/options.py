@@ -444,9 +444,11 @@ TABLE = {
            "transfer of --checkpoint-copy-to, may stand still for as long, or else for 600 s.",
            read=_positive),
     Option("--interrupt-timeout SECONDS", JOB, "The time to leave the train function after a "
-           "fault. Then the worker is killed.", default=5),
+           "fault. Then the worker is killed. A rank on a GPU gets three times as long, and each "
+           "rank gets 1 s more for each 5 GB of its state.", default=5),
     Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "
-           "local rank is not used any more.", default=10),
+           "local rank is not used any more. A rank on a GPU gets four times as long, and each "
+           "rank gets 1 s more for each 3 GB of its state.", default=10),
     Option("--rendezvous-timeout SECONDS", JOB, "The time to wait for replacements. Then the job "
            "continues without them, if it may train on fewer ranks.", default=60, read=_positive),
     Option("--outage-timeout SECONDS", JOB, "The time for which the job tries again after errors "

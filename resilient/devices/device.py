@@ -11,11 +11,14 @@ from __future__ import annotations
 
 import gc
 import re
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 
 import torch
 
-from resilient.protocol.model import Harm
+from resilient.protocol.footprint import Footprint
+from resilient.protocol.model import Config, Harm
+from resilient.stderr import say
 
 _HARDWARE = frozenset({46, 214, 220, 226, 802})
 """CUDA errors of broken hardware: devices unavailable, ECC error, NVLink error, contained error,
@@ -38,6 +41,7 @@ TOLERATED_BYTES = 256 << 20
 collection."""
 SHORT = 0.1
 """If a smaller share of the device's memory is free, a new generation may run out of memory."""
+_LOOK_EVERY_S = 0.1
 
 
 def harm_of(error: BaseException, device: torch.device | None) -> Harm:
@@ -123,6 +127,53 @@ def _is_short(device: torch.device) -> bool:
     """Return whether little memory of the device is free."""
     free_bytes, total_bytes = torch.accelerator.get_memory_info(device)
     return free_bytes < SHORT * total_bytes
+
+
+def needed_bytes(device: torch.device, outside_bytes: int) -> int:
+    """Return how much free memory a process like this one needs on its device.
+
+    It is never more than the end of this process would leave free.
+
+    Args:
+        outside_bytes: an estimate of what it has taken outside of torch's allocator.
+    """
+    free_bytes, _ = torch.accelerator.get_memory_info(device)
+    return torch.accelerator.memory_reserved(device) + min(outside_bytes, free_bytes)
+
+
+def wait_for_memory(
+    pick: Callable[[], torch.device], num_bytes: int, progress: Callable[[], None]
+) -> None:
+    """Wait until a device has so much room, because the driver is slow to free that of a dead rank.
+
+    The wait ends when a killed process of this size must be gone. Another program then has the
+    memory, and the rank tries its luck.
+
+    Args:
+        pick: returns the device. Even its context may find no room.
+        progress: is called often, and can end the wait by raising an exception.
+    """
+    limit_s = Footprint(True, num_bytes).end_s(Config().kill_timeout_s)
+    deadline_s, has_said = time.monotonic() + limit_s, False
+    while (room := _room_bytes(pick)) < num_bytes and time.monotonic() < deadline_s:
+        if not has_said:
+            has_said = True
+            say(
+                f"a new process waits up to {limit_s:.0f} s for the GPU memory of the last one: it "
+                f"needs {num_bytes >> 20} MiB, and {room >> 20} MiB are free"
+            )
+        progress()
+        time.sleep(_LOOK_EVERY_S)
+
+
+def _room_bytes(pick: Callable[[], torch.device]) -> int:
+    try:
+        free_bytes, _ = torch.accelerator.get_memory_info(device := pick())
+    except RuntimeError as error:
+        if harm_of(error, None) is not Harm.MEMORY:
+            raise
+        return 0
+    return free_bytes + torch.accelerator.memory_reserved(device)
 
 
 def _error_code(error: BaseException) -> int | None:

@@ -30,6 +30,8 @@ from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
 from resilient.imports import with_group_functions
 from resilient.patches import around, patch
+from resilient.protocol.footprint import Footprint
+from resilient.protocol.model import Config
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
 from resilient.stderr import say
@@ -46,7 +48,7 @@ _CONNECT_TRY_S = 5.0
 _CONNECT_TIMEOUT_S = 60.0
 _CHECK_EVERY_S = 0.02
 _DESTROY_TIMEOUT_S = 2.0
-_ABORT_TIMEOUT_S = 10.0
+_ABORT_TIMEOUT_S = Footprint(has_device=True).leave_s(Config().interrupt_timeout_s, 0.0)
 _SHARED_KEY = "resilient/shared"
 OWN_DEVICE_VARIABLE = "RESILIENT_OWN_DEVICE"
 """Environment variable that is set if each worker of a node sees only one device, its own."""
@@ -319,7 +321,9 @@ def leave(*, orderly: bool = False) -> None:
     if aborted:
         nccl.aborts.begin()
     if not nccl.aborts.wait(_ABORT_TIMEOUT_S):
-        raise DeviceFault(f"an NCCL communicator could not be aborted within {_ABORT_TIMEOUT_S} s")
+        raise DeviceFault(
+            f"an NCCL communicator could not be aborted within {_ABORT_TIMEOUT_S:g} s"
+        )
     end_interrupted_batches()
     if dist.is_initialized() and not aborted:
         with suppress(Exception):  # torch may not be able to destroy a broken or incomplete group

@@ -893,8 +893,8 @@ class Steps:
         context.page.commit(step)
         awaited = point.report_step, self._protected.context.probation_end
         if not self.has_committed or step in awaited:
-            generation = self._generation_context.generation
-            context.client.send(ev.WorkerStepped(wire.SELF, generation, step))
+            generation, num_bytes = self._generation_context.generation, self._protected.num_bytes
+            context.client.send(ev.WorkerStepped(wire.SELF, generation, step, num_bytes))
 
     def wait_before_abort(self) -> None:
         """Let the device reach the newest vote, because the script has raised an error after it.

@@ -30,7 +30,7 @@ from resilient.adapter import registry as adapters
 from resilient.code.loading import CODE
 from resilient.data import libraries
 from resilient.devices import groups, nccl, timeouts
-from resilient.devices.device import free_memory, harm_of
+from resilient.devices.device import free_memory, harm_of, needed_bytes, wait_for_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.streams import side_streams
 from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
@@ -846,18 +846,36 @@ class _Worker:
             None if context.parallel is None else start.mesh,
         )
         call = TrainCall(context, generation_context, device)
-        if device.type == "cpu":
-            call.steps.after_commit.append(self._settle_heap)
+        call.steps.after_commit.append(functools.partial(self._note_needed_memory, device))
         return call
 
-    def _settle_heap(self) -> None:
-        """Note for a successor how much memory the heap needs."""
-        if self._context.protected.live.num_commits <= FIRST_STEPS:
-            self._client.page.set_heap_bytes(private_bytes())
+    def _note_needed_memory(self, device: torch.device) -> None:
+        """Note for a successor how much memory it will take, besides that of the arena."""
+        state, page = self._context.protected, self._client.page
+        if state.live.num_commits > FIRST_STEPS + (device.type == "cuda"):  # the arena comes late
+            return
+        if device.type == "cpu":
+            page.set_needed_bytes(private_bytes())
+        elif device.type == "cuda":
+            num_bytes = needed_bytes(device, nccl.num_in_use() * nccl.COMMUNICATOR_BYTES)
+            arena = state.context.arena
+            page.set_needed_bytes(max(num_bytes - (arena.gpu_bytes if arena else 0), 0))
+
+    def _wait_for_gpu(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Wait for the memory of the last process of this rank, or of this worker."""
+
+        def progress() -> None:
+            self._context.check(start.generation)
+            self._client.page.progress()
+
+        num_bytes = max(page.needed_bytes for page in (predecessor, self._client.page) if page)
+        if num_bytes and torch.cuda.is_available() and not groups.shares_device():
+            wait_for_memory(lambda: groups.pick_device(start.local_rank), num_bytes, progress)
 
     def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
         preamble.check_nccl(nccl.READ_ONCE)
+        self._wait_for_gpu(start, predecessor)
         is_aborting = self._client.is_aborting
         device = self._context.device = groups.pick_device(start.local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
@@ -865,7 +883,7 @@ class _Worker:
         if state.arena is not None and not state.arena.serve(device, start.local_rank):
             state.arena = None
         if device.type == "cpu":
-            heap.keep_freed_memory(predecessor.heap_bytes if predecessor else 0)
+            heap.keep_freed_memory(predecessor.needed_bytes if predecessor else 0)
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)

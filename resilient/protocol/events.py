@@ -149,11 +149,16 @@ class WorkerRestored(Message, frozen=True):
 
 class WorkerStepped(Message, frozen=True):
     """The worker has committed its first step of the generation, or `ResumePoint.report_step`. A
-    node reports this for only one of its workers. step: number of committed steps."""
+    node reports this for only one of its workers.
+
+    step: number of committed steps.
+    state_bytes: the size of the tensors in the state of this rank.
+    """
 
     worker: Worker
     generation: int
     step: int
+    state_bytes: int = 0
 
 
 class SizeFixed(Message, frozen=True):
@@ -231,6 +236,7 @@ class WorkerExited(Message, frozen=True):
             as "file:line in function"; "" if it is not known.
         in_section: it was in a `job.section` that does not run again.
         in_rehearsal: it was in a rehearsal.
+        in_abort: it has crashed, or has given its device up, while its generation was aborted.
     """
 
     worker: Worker
@@ -244,6 +250,7 @@ class WorkerExited(Message, frozen=True):
     place: str = ""
     in_section: bool = False
     in_rehearsal: bool = False
+    in_abort: bool = False
 
 
 class CheckpointsInMemory(Message, frozen=True):

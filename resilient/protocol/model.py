@@ -105,6 +105,7 @@ class FaultKind(Enum):
     RAISED = "raised"  # the train function raised
     DEVICE = "device"  # the train function raised, and the process can no longer use its device
     COLLECTIVE = "collective"  # a collective failed in the train function
+    VICTIM = "victim"  # an abort has cost the process its device or its life, so it is not to blame
     HUNG = "hung"  # no progress during the hang timeout
     SLOW = "slow"  # slower than the other ranks, so its process or its node is replaced
     CORRUPTED = "corrupted"  # the ranks have found that their states differ
@@ -883,9 +884,9 @@ class Config(Struct, frozen=True):
         max_generations_without_progress: the job ends after this number of generations without a
             step above the highest one so far.
         interrupt_timeout_s: the least time that a rank has to leave its train function after an
-            abort. The limit is three usual steps if that is longer.
-        kill_timeout_s: the time in which a process must end after SIGKILL. Otherwise its slot is
-            excluded.
+            abort. `Footprint` has the real limit.
+        kill_timeout_s: the same for the end of a process after SIGKILL. After the limit, its slot
+            is excluded.
         start_timeout_s: the time from the first worker that reaches the train function to the last
             one, at the start of the job. Late workers are killed and replaced. A recovery waits
             this long for replacements without which the job cannot continue. None: the user has

@@ -56,7 +56,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _SHARD, _NUM_SHARDS, _HEAP_BYTES, _IS_PROVISIONAL = range(19, 24)
+_IS_ONCE, _SHARD, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL = range(19, 24)
 
 _NUM_SPARED = {1: 2, 2: 2, 3: 1}
 """The number of records that a write spares, by their distance in steps. The newest record of a
@@ -220,12 +220,12 @@ class Page:
         self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
 
     @property
-    def heap_bytes(self) -> int:
-        """The private memory with which a rank trains on the CPU, or 0; see process/heap.py."""
-        return self._words[_HEAP_BYTES]
+    def needed_bytes(self) -> int:
+        """The memory that a successor of this rank will take, on the CPU or on its GPU, or 0."""
+        return self._words[_NEEDED_BYTES]
 
-    def set_heap_bytes(self, num_bytes: int) -> None:
-        self._words[_HEAP_BYTES] = num_bytes
+    def set_needed_bytes(self, num_bytes: int) -> None:
+        self._words[_NEEDED_BYTES] = num_bytes
 
     def set_once(self, is_once: bool) -> None:
         self._words[_IS_ONCE] = is_once

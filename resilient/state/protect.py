@@ -39,6 +39,7 @@ from resilient.state.places.arena import Arena
 from resilient.state.places.memory_checkpoint import (
     MemoryCheckpoints,
 )
+from resilient.state.places.part_files import estimate_bytes
 from resilient.state.small.rank_state import (
     RankState,
 )
@@ -244,6 +245,11 @@ class Protected:
             return False
         self.context.verdict = None
         return True
+
+    @property
+    def num_bytes(self) -> int:
+        """Roughly the size of the committed state. This walks through all tensors."""
+        return 0 if self.live.committed is None else estimate_bytes(self.live.committed.snapshot)
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that this process can give, and leave the generation.

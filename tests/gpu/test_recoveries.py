@@ -145,7 +145,8 @@ def main(job):
     added = {}
     for name, use in uses.items():
         before = count()
-        use(dist.new_group([0, 1] if name == "pair" else None, backend={"barrier": "nccl"}.get(name)))
+        backend = "nccl" if name == "barrier" else None
+        use(dist.new_group([0, 1] if name == "pair" else None, backend=backend))
         added[name] = (count() - before).tolist()
     torch.cuda.synchronize()
     if rank == 0:
@@ -160,7 +161,7 @@ main()
 def test_a_group_connects_at_its_first_use_in_a_thread_that_can_be_abandoned(launch, launcher):
     run = launch(script=launcher.script(FIRST_USES), num_ranks=3).wait()
     assert run.code == 0 and run.generations == 1, run.text()
-    in_thread = dict.fromkeys(("functional", "ddp", "batch", "pair", "barrier"), [1, 1])
+    in_thread = {name: [1, 1] for name in ("functional", "ddp", "batch", "pair", "barrier")}
     assert json.loads(run.stdout) == {"host": [0, 0], **in_thread, "messages first": [2, 1]}
 
 

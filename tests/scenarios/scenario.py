@@ -39,6 +39,8 @@ of each that is inside on these nodes (on all, if none is named).
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
+    exited w1 -11 abort          it has crashed while it aborted its collectives
+    stepped w0 step=1 gb=60      its first step has left a state of this size
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     waiting w0 w1                each has been in one wait for the learned time
     debugged w0                  it is in a debugger
@@ -377,6 +379,7 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         error=error,
         in_section="section" in line.words,
         in_rehearsal="rehearsal" in line.words,
+        in_abort="abort" in line.words,
     )
 
 
@@ -471,7 +474,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         line.worker(), _generation(line, state), timeout_s=line.number("timeout", 0)
     ),
     "stepped": lambda line, state: ev.WorkerStepped(
-        line.worker(), _generation(line, state), line.number("step")
+        line.worker(), _generation(line, state), line.number("step"), line.number("gb", 0) * 10**9
     ),
     "fixed": lambda line, state: ev.SizeFixed(line.worker(), _generation(line, state)),
     "interrupted": _leaving(ev.WorkerInterrupted),

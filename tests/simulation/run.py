@@ -12,6 +12,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from resilient.protocol.footprint import Footprint
 from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
 from tests.simulation.faults.families import FAMILIES
@@ -117,16 +118,16 @@ def bound_s(chosen: Settings) -> float:
     This is the time for two recoveries in which every time limit is used up once, after the leases
     of lost nodes have ended, for the remaining steps, and for the last write.
     """
-    config = chosen.config
+    config, footprint = chosen.config, Footprint(chosen.has_devices)
     recovery_s = (
         2 * chosen.ttl_s
         + config.orphan_timeout_s
         + config.min_nodes_timeout_s
         + chosen.hang_timeout_s
         + chosen.group_timeout_s
-        + max(config.interrupt_timeout_s, 9 * chosen.step_s)
+        + footprint.leave_s(config.interrupt_timeout_s, 3 * chosen.step_s)
         + config.last_source_timeout_s
-        + 2 * config.kill_timeout_s
+        + 2 * footprint.end_s(config.kill_timeout_s)
         + config.rendezvous_timeout_s
         + config.start_timeout_s
         + config.last_call_s

@@ -92,6 +92,8 @@ class WarmServer:
         env: RLIMIT_FSIZE and RLIMIT_NOFILE also set these soft limits.
         """
         emulator_settings = {k: v for k, v in os.environ.items() if k.startswith("EMULATOR_")}
+        if "EMULATOR_DIR" in emulator_settings:  # the limit that most hosts with GPUs have
+            emulator_settings["RLIMIT_NOFILE"] = "1024"
         request: dict[str, Any] = {
             "function": function,
             "arguments": arguments,

@@ -378,7 +378,7 @@ class Agent:
         self.node_tests.close()
         if self.leading is not None:
             self.leading.stop()
-        gone = await self.pool.wait_all_gone(self.options.config.kill_timeout_s)
+        gone = await self.pool.wait_all_gone()
         self.pool.close()
         if self.meeting is not None:
             await self.meeting.end(certain=gone)

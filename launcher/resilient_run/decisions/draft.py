@@ -209,7 +209,7 @@ class DecisionDraft:
         """Note that these ranks were killed, and when their processes must have ended."""
         if ranks:
             roster, by_s = self.state.roster, self.state.generation.killed_by_s
-            gone_by_s = self.now_s + after_s + self.state.config.kill_timeout_s
+            gone_by_s = self.now_s + after_s + self.state.kill_timeout_s
             self.set(roster=replace(roster, killed=roster.killed | ranks))
             self.set_generation(killed_by_s=max(by_s, gone_by_s))
 

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Precautions, Spike
 from resilient.protocol.events import AnswerRelease, Effect, ReleaseRequested
+from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     INSIDE,
@@ -275,6 +276,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         num_restarts: number of restarts before any worker reached a train function.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
             it is known.
+        footprint: the device and the size of a rank, from which these limits are derived, too.
         script_timeout_s: the longest timeout of the script's process groups that is known.
         committed_step: the newest step that any worker is known to have committed.
         persisted_step: the newest step that is known to be complete on disk.
@@ -340,6 +342,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     can_have_spares: bool = True
     num_restarts: int = 0
     usual_step_s: float | None = None
+    footprint: Footprint = Footprint()
     script_timeout_s: float = 0.0
     committed_step: int = 0
     persisted_step: int | None = None
@@ -400,7 +403,6 @@ class GenerationState(Struct, frozen=True):
         num_spare_deaths: the number of spares that have ended by themselves.
         num_failed_starts, staff_s: how often an outage has ended workers without a rank, and when
             they are started again.
-        has_devices: its ranks train on devices of their own, such as GPUs.
         free_config: the options before its `SizeFixed`, if it has had one.
         pause_reason: why its ranks were told to pause; "" if they were not.
         pause_by_s: when it is aborted if no rank has paused.
@@ -424,7 +426,6 @@ class GenerationState(Struct, frozen=True):
     num_spare_deaths: int = 0
     num_failed_starts: int = 0
     staff_s: float = inf
-    has_devices: bool = False
     free_config: Config | None = None
     pause_reason: str = ""
     pause_by_s: float = inf
@@ -637,6 +638,11 @@ class JobState(Durable, frozen=True):
     def deadline_s(self) -> float | None:
         """The time limit of the wait; None without one."""
         return None if self.wait is None else self.wait.until_s
+
+    @property
+    def kill_timeout_s(self) -> float:
+        """The time in which a process must end after SIGKILL."""
+        return self.footprint.end_s(self.config.kill_timeout_s)
 
     def waits_for(self, *kinds: WaitKind) -> bool:
         """Return whether the job has a wait of one of these kinds."""

@@ -356,7 +356,7 @@ def _may_be_of_code(fault: Fault) -> bool:
         return False
     if fault.kind is FaultKind.DIED:
         return fault.status != SIGKILL_STATUS
-    return fault.kind not in (FaultKind.NODE_LOST, FaultKind.COLLECTIVE)
+    return fault.kind not in (FaultKind.NODE_LOST, FaultKind.COLLECTIVE, FaultKind.VICTIM)
 
 
 # ---------------------------------------------------------------- the next plan

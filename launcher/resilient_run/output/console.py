@@ -63,7 +63,8 @@ _SILENT_KILL_REASONS = (
 )
 _FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
-_TOLD_SEPARATELY = {*_RAISED_BY_THE_SCRIPT, FaultKind.DIED, FaultKind.COLLECTIVE}
+_OF_ONE_PROCESS = (FaultKind.DIED, FaultKind.VICTIM)
+_TOLD_SEPARATELY = {*_RAISED_BY_THE_SCRIPT, *_OF_ONE_PROCESS, FaultKind.COLLECTIVE}
 _MAX_TOLD = 16  # in one recovery, because thousands of ranks may die at once
 _LONG_SET_UP_S = 1.0
 _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "ending"}
@@ -193,9 +194,9 @@ class Console:
         for fault in decision.faults:
             self._tell_raised(before.plan, fault, step)
         if after.managed and after.outcome is None:  # otherwise the report names the fault
-            deaths = [fault for fault in decision.faults if fault.kind is FaultKind.DIED]
+            deaths = [fault for fault in decision.faults if fault.kind in _OF_ONE_PROCESS]
             for fault in filter(None, [*deaths, decision.cause]):
-                what = fault.worker if fault.kind is FaultKind.DIED else fault.kind
+                what = fault.worker if fault.kind in _OF_ONE_PROCESS else fault.kind
                 if what not in self._told and len(self._told) < _MAX_TOLD:
                     self._told.add(what)
                     self.say(f"step {step}: {fault_text(fault)}")

@@ -243,6 +243,9 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     if fault.kind is FaultKind.DEVICE:
         what = "'s device failed" if _harm(fault) is Harm.HARDWARE else " lost its device"
         return f"{who}{what}: {error}"
+    if fault.kind is FaultKind.VICTIM:
+        how = _status_text(fault.status) if fault.status else f"lost its device ({error})"
+        return f"{who} {how} in the abort of its collectives, which does not count against it"
     if fault.kind is FaultKind.RAISED and _harm(fault) is Harm.MEMORY:
         return f"{who} is out of memory: {error}"
     if fault.kind is FaultKind.RAISED:

@@ -30,7 +30,16 @@ from resilient.imports import IMPORTED_AHEAD
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.model import FaultKind, Member, Plan, ResumeKind, StateCopy, Worker
+from resilient.protocol.footprint import Footprint
+from resilient.protocol.model import (
+    DEVICE_LOST_EXIT_CODE,
+    FaultKind,
+    Member,
+    Plan,
+    ResumeKind,
+    StateCopy,
+    Worker,
+)
 from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.page import Reading
@@ -78,6 +87,8 @@ that is lost ends the generation earlier."""
 FIRST_TRIAL = 10**9  # the number of the first spare for `try_code`. No leader counts so far.
 ENDED = "ended"  # the state of a rank whose process has ended
 RANK_STATES = (*(activity.name.lower() for activity in Activity), ENDED)
+_FAILED_ABORTS = (-signal.SIGSEGV, -signal.SIGABRT, DEVICE_LOST_EXIT_CODE)
+"""The statuses of a process whose abort of NCCL has crashed, or has not ended."""
 
 
 class WorkerPool:
@@ -163,6 +174,7 @@ class WorkerPool:
         self._imports: tuple[str, ...] = ()  # modules that the train function needs
         self.rehearsals = Rehearsals(options, say)
         self._stepped_generation = self._aborted_generation = -1
+        self._footprint = Footprint()
         self._has_zygote = True
         self._dying: set[Worker] = set()  # their parent is dead, so nobody reports their end
         self._is_closed = False
@@ -207,8 +219,12 @@ class WorkerPool:
         self._is_closed = True
         self.peer_pages.close()
 
-    async def wait_all_gone(self, timeout_s: float) -> bool:
-        """Kill all workers. Return whether all of them have ended within this time."""
+    @property
+    def _kill_timeout_s(self) -> float:
+        return self._footprint.end_s(self.options.config.kill_timeout_s)
+
+    async def wait_all_gone(self) -> bool:
+        """Kill all workers. Return whether all of them have ended in time."""
         for timer, _ in self._delayed_spares.values():
             timer.cancel()
         self._delayed_spares.clear()
@@ -219,7 +235,7 @@ class WorkerPool:
             return False
         if self.processes:
             self._all_gone = self.loop.create_future()
-            await asyncio.wait([self._all_gone], timeout=timeout_s)
+            await asyncio.wait([self._all_gone], timeout=self._kill_timeout_s)
         return not self.processes
 
     def kill_without_zygote(self) -> None:
@@ -245,7 +261,7 @@ class WorkerPool:
 
     def _note_dying(self, workers: Iterable[Worker]) -> None:
         if not self._dying:
-            by_s = time.monotonic() + self.options.config.kill_timeout_s
+            by_s = time.monotonic() + self._kill_timeout_s
             self.loop.call_soon(self._report_dying, by_s)
         self._dying.update(workers)
 
@@ -635,6 +651,7 @@ class WorkerPool:
         notes = note, place and f"crashed at {place}", self._diagnose(process, status)
         event = replace(_exited(process, status, "\n".join(filter(None, notes))), place=place)
         event = replace(event, persisted_step=self._newest_on_disk(event.persisted_step))
+        event = replace(event, in_abort=status in _FAILED_ABORTS and self._is_aborting(process))
         self._persisted_by_ended = max(self._persisted_by_ended, event.persisted_step or 0)
         # The kernel reports a bad page with SIGBUS.
         self._distrust_arenas(process.pid if status == -signal.SIGBUS else None)
@@ -651,6 +668,15 @@ class WorkerPool:
         self._see(event)
         if not self.processes and self._all_gone is not None and not self._all_gone.done():
             self._all_gone.set_result(None)
+
+    def _is_aborting(self, process: WorkerProcess) -> bool:
+        """Return whether a worker is between the abort of its generation and the next one."""
+        reading = process.page.read()
+        if reading.generation < 0 or reading.activity == Activity.STARTING:
+            return False
+        return (
+            reading.generation <= self._aborted_generation or reading.activity == Activity.WAITING
+        )
 
     def _renew(self, process: WorkerProcess) -> bool:
         """Give a worker the new process that it has asked for. Return whether the worker lives on.
@@ -707,6 +733,7 @@ class WorkerPool:
             case ev.WorkerJoined(has_device=True):
                 self._see(message)
                 self.rehearsals.note_devices()
+                self._footprint = self._footprint.with_device(True)
             case ev.WorkerJoined() | ev.SizeFixed() | ev.Persisted():
                 self._see(message)
             case ev.WorkerRestored():
@@ -715,6 +742,7 @@ class WorkerPool:
             case ev.WorkerStepped():
                 self._see(message)
                 self._stepped_generation = message.generation
+                self._footprint = self._footprint.with_state(message.state_bytes)
                 self._let_spares_rehearse()
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
                 self._on_left(message)

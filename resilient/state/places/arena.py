@@ -229,6 +229,12 @@ class Arena:
                 use_expandable_segments()
         return device == self._device and ARENA.is_usable()
 
+    @property
+    def gpu_bytes(self) -> int:
+        """At least the memory of the GPU that would outlive this process."""
+        spans = (block.span for block in self._blocks if block.device != HOST)
+        return sum(len(span.pages) * span.page_bytes for span in spans)
+
     # ------------------------------------------------------------ entering and leaving
 
     def take_in(self, tensors: Tensors) -> dict[str, Block]:

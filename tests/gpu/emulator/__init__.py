@@ -27,6 +27,8 @@ class Usage(ctypes.Structure):
         ("registered_bytes", ctypes.c_int64),
         ("num_uses_after_free", ctypes.c_int64),
         ("pins_until_ns", ctypes.c_int64),
+        ("linger_ns", ctypes.c_int64),
+        ("lingers_until_ns", ctypes.c_int64),
     )
 
 

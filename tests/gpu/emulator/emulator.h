@@ -25,6 +25,7 @@ struct Usage {
   std::atomic<int64_t> used_bytes[MAX_GPUS], has_context[MAX_GPUS];
   std::atomic<int64_t> num_syncs, to_device_bytes, to_host_bytes, nccl_bytes, num_communicators;
   std::atomic<int64_t> num_splits, registered_bytes, num_uses_after_free, pins_until_ns;
+  std::atomic<int64_t> linger_ns, lingers_until_ns;  // how long its memory outlasts it
 };
 extern Usage* usage;
 

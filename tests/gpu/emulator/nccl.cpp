@@ -15,11 +15,13 @@
 
 #include <algorithm>
 #include <array>
+#include <csignal>
 #include <cstring>
 #include <map>
 #include <random>
 #include <set>
 #include <span>
+#include <thread>
 #include <utility>
 #include <vector>
 
@@ -105,15 +107,15 @@ void exchange(ncclComm_t comm, std::vector<Message> messages) {
 }
 
 // Returns the bytes of all ranks, which travel around a ring.
-std::string gather(ncclComm_t comm, const void* own, size_t num_bytes) {
-  std::string all = comm->stale[num_bytes];
+const std::string& gather(ncclComm_t comm, const void* own, size_t num_bytes) {
+  std::string& all = comm->stale[num_bytes];
+  if (comm->garbage == comm->ZEROS) all.clear();
   all.resize(num_bytes * comm->size);
   auto part = [&](int distance) { return &all[comm->neighbour(distance) * num_bytes]; };
   memcpy(part(0), bytes_of(own), num_bytes);
   for (int hop = 1; hop < comm->size; hop++)
     exchange(comm, {{SEND, comm->neighbour(1), part(1 - hop), num_bytes},
                     {RECEIVE, comm->neighbour(-1), part(-hop), num_bytes}});
-  if (comm->garbage == comm->STALE) comm->stale[num_bytes] = all;
   return all;
 }
 
@@ -169,7 +171,7 @@ size_t size_of(ncclDataType_t type) { return with_type(type, [](auto) {}); }
 ncclResult_t reduce(const void* in, void* out, size_t total, size_t first, size_t count,
                     ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
   return launch(comm, stream, total * size_of(type), [=] {
-    std::string all = gather(comm, in, total * size_of(type));
+    const std::string& all = gather(comm, in, total * size_of(type));
     with_type(type, [&]<class T>(T) {
       for (size_t i = 0; i < count; i++) {
         const T* values = (T*)all.data() + first + i;
@@ -310,7 +312,11 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) {
 }
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
+  enum { ENDS, HANGS, CRASHES } outcome = decltype(outcome)(setting("EMULATOR_ABORT_FAILS", ENDS));
+  std::this_thread::sleep_for(std::chrono::milliseconds(setting("EMULATOR_ABORT_MS", 0)));
   comm->is_aborted = true;
+  if (outcome == CRASHES) raise(SIGSEGV);
+  while (outcome == HANGS) pause();
   return ncclCommDestroy(comm);
 }
 // This keeps the communicator, and ends only the kernels that have been launched so far.

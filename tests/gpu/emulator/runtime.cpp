@@ -83,22 +83,25 @@ int create_usage_file(int pid) {
 }
 
 // Maps the usage of this process. In EMULATOR_DIR, it is a file that other processes can read. The
-// file is locked until the process ends or calls exec, which is when a driver frees its memory.
+// file is locked until the process ends or calls exec. The driver then begins to free its memory.
 Usage* map_usage() {
   int fd = create_usage_file(getpid());
   int flags = fd < 0 ? PRIVATE_MEMORY : MAP_SHARED;
   return (Usage*)mmap(nullptr, sizeof(Usage), PROT_READ | PROT_WRITE, flags, fd, 0);
 }
 
-// Visits the usage of each living process that shares the GPUs with this one.
+// Visits the usage of each process that shares the GPUs with this one, and still has its memory.
 void for_each_usage(std::function<void(const Usage&)> visit) {
   const char* directory = getenv("EMULATOR_DIR");
   if (!directory) return usage ? visit(*usage) : void();
   for (auto& file : std::filesystem::directory_iterator(directory)) {
     Usage theirs;
-    int fd = open(file.path().c_str(), O_RDONLY | O_CLOEXEC);
-    bool is_alive = flock(fd, LOCK_SH | LOCK_NB) != 0;
-    if (is_alive && read(fd, &theirs, sizeof theirs) > 0) visit(theirs);
+    int fd = open(file.path().c_str(), O_RDWR | O_CLOEXEC);
+    bool is_alive = flock(fd, LOCK_SH | LOCK_NB) != 0, is_whole = read(fd, &theirs, sizeof theirs) > 0;
+    int64_t now_ns = Clock::now().time_since_epoch().count(), until_ns = now_ns + theirs.linger_ns;
+    if (is_whole && !is_alive && theirs.linger_ns && !theirs.lingers_until_ns)  // its end is new
+      theirs.lingers_until_ns = until_ns, (void)!pwrite(fd, &theirs, sizeof theirs, 0);
+    if (is_whole && (is_alive || now_ns < theirs.lingers_until_ns)) visit(theirs);
     close(fd);
   }
 }
@@ -125,6 +128,7 @@ void initialise() {
   int flags = PRIVATE_MEMORY | MAP_FIXED_NOREPLACE;
   if (mmap((void*)BASE, 2 * SPAN, PROT_NONE, flags, -1, 0) != (void*)BASE) abort();
   usage = map_usage();
+  usage->linger_ns = setting("EMULATOR_LINGER_MS", 0) * 1'000'000;
   pthread_atfork(nullptr, nullptr, [] { sticky_error = cudaErrorInitializationError; });
   start_thread([] { pause(); });
 }

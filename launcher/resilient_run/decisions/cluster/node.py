@@ -566,6 +566,10 @@ def _seen(state: NodeState, event: nm.Seen, now_s: float) -> _Result:
             state, effects = _note_reentry_error(state, seen.error)
         case ev.PaceMeasured(usual_step_s):
             state = replace(state, usual_step_s=usual_step_s)
+        case ev.WorkerJoined():
+            state = replace(state, footprint=state.footprint.with_device(seen.has_device))
+        case ev.WorkerStepped():
+            state = replace(state, footprint=state.footprint.with_state(seen.state_bytes))
         case ev.HealthCheckFailed(slot, note):
             state = state.with_inventory(unfit={**state.inventory.unfit, slot: note})
         case ev.HealthRestored(slot):
@@ -1003,7 +1007,7 @@ def _fence(
             the usual time. Killing them would not help any more, and their copies of the state may
             be needed.
     """
-    kill_s = now_s + max(state.config.interrupt_timeout_s, 3 * state.usual_step_s)
+    kill_s = now_s + state.footprint.leave_s(state.config.interrupt_timeout_s, state.usual_step_s)
     if by_s is not None and by_s - state.config.fence_margin_s / 2 > now_s:
         kill_s = min(kill_s, by_s - state.config.fence_margin_s / 2)
     state = replace(state, fence=Fencing(generation, kill_s))

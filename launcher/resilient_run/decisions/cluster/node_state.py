@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
+from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Machine,
@@ -320,6 +321,7 @@ class NodeState(Struct, frozen=True):
         waits_s: since when the node has no lease and no worker in a generation.
         usual_step_s: the usual step time. A rank that computes leaves the generation only after its
             step.
+        footprint: what else makes a rank slow to leave.
         update: the newest revision of an update that this node has read.
         said: the lines that the user has got since the last registration. None is printed twice.
         closed: the job is over for this node.
@@ -340,6 +342,7 @@ class NodeState(Struct, frozen=True):
     probe_s: float = 0.0
     waits_s: float | None = None
     usual_step_s: float = 0.0
+    footprint: Footprint = Footprint()
     update: Update | None = None
     said: frozenset[str] = frozenset()
     closed: bool = False

@@ -30,6 +30,7 @@ from resilient.protocol.model import (
     Outcome,
     Slot,
     Symptom,
+    WaitKind,
 )
 from resilient.protocol.ranks import from_spans, full, iterate
 from resilient.protocol.resume_point import choose_copies
@@ -58,7 +59,7 @@ def root_cause(faults: Sequence[Fault]) -> Fault | None:
     A dead process, or a process that has lost its device, comes first. Its peers see broken
     connections, and often report them before anything else is known. Then comes a hang; a rank that
     had to be killed comes before one that left its generation. Then come a slow rank, the earliest
-    exception of the user's own code, and last the earliest collective that failed. Wrong
+    exception of the user's own code, a victim, and last the earliest collective that failed. Wrong
     numbers precede all of these, because they decide from which step the job continues.
     """
 
@@ -70,7 +71,7 @@ def root_cause(faults: Sequence[Fault]) -> Fault | None:
             return 0, index
         if fault.kind in (FaultKind.HUNG, FaultKind.SLOW):
             return (1 if fault.status is not None else 2), index
-        return (3 if fault.kind is FaultKind.RAISED else 4), index
+        return {FaultKind.RAISED: 3, FaultKind.VICTIM: 4}.get(fault.kind, 5), index
 
     return min(enumerate(faults), key=order)[1] if faults else None
 
@@ -198,7 +199,7 @@ def outage_among(faults: Sequence[Fault]) -> Fault | None:
             continue  # a rank that is killed after the error may have waited for the same storage
         elif first is None and fault.kind is FaultKind.RAISED:
             return None  # this error may have ended a server that the other ranks use
-        elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE):
+        elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE, FaultKind.VICTIM):
             return None
     return first
 
@@ -424,6 +425,20 @@ def has_other_cause(state: JobState) -> bool:
         return False
     kinds = {fault.kind for fault in state.recovery.faults}
     return FaultKind.HUNG not in kinds and bool(kinds - {FaultKind.COLLECTIVE, FaultKind.SLOW})
+
+
+def may_have_victims(state: JobState) -> bool:
+    """Return whether the job has aborted collectives on devices, and knows why.
+
+    An abort can crash or hang, and it leaves stale values, with which a kernel can fail. A process
+    that is lost in this way is a *victim*. It counts neither against its slot nor against the
+    script. But if nothing explains a failed collective or a hang, this process may be the cause.
+    """
+    if not state.footprint.has_device or state.waits_for(WaitKind.SAME_FAULT):
+        return False
+    kinds = {fault.kind for fault in state.recovery.faults}
+    is_unclear = bool(kinds) and kinds <= {FaultKind.COLLECTIVE, FaultKind.HUNG}
+    return not is_unclear or bool(hangs.began(state.recovery.stacks))
 
 
 def is_unexplained(state: JobState) -> bool:

@@ -95,6 +95,7 @@ from resilient.protocol.model import (
     BadCheckpoint,
     Config,
     FaultKind,
+    Harm,
     Outcome,
     Phase,
     Status,
@@ -106,7 +107,7 @@ from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, u
 from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import explain, root_cause
+from resilient_run.decisions.faults.policy import explain, may_have_victims, root_cause
 from resilient_run.decisions.job import (
     anomalies,
     inspection,
@@ -557,7 +558,7 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
 @_of_ranks
 def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
     draft.put(ranks & draft.state.roster.entered, Status.JOINED)
-    draft.set_generation(has_devices=event.has_device)
+    draft.set(footprint=draft.state.footprint.with_device(event.has_device))
 
 
 @_of_ranks
@@ -572,6 +573,7 @@ def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> Non
     """Note a step that the generation has committed."""
     draft.know(event.step)
     draft.count_step(event.step)
+    draft.set(footprint=draft.state.footprint.with_state(event.state_bytes))
 
 
 def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
@@ -639,7 +641,9 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     # A new process counts no steps before its restore. Its error is the same as that of a survivor.
     assert draft.state.plan is not None
     step = max(event.step, draft.state.plan.resume_point.step)
-    draft.fault(event.kind, event.worker, step, error=event.error)
+    is_after_abort = event.error.harm is Harm.CONTEXT and draft.state.phase is Phase.STOPPING
+    kind = FaultKind.VICTIM if is_after_abort and may_have_victims(draft.state) else event.kind
+    draft.fault(kind, event.worker, step, error=event.error)
     if event.error.checkpoint is not None:
         _doubt_disk(draft, event.error.checkpoint)
     if event.error.type_name == MISSING_COPY:
@@ -717,7 +721,9 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     # fault.
     if not known.killed:
         draft.fault(
-            FaultKind.DIED,
+            FaultKind.VICTIM
+            if event.in_abort and may_have_victims(draft.state)
+            else FaultKind.DIED,
             event.worker,
             event.step,
             began_s=draft.time_ago(event.age_s),

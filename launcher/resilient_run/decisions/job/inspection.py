@@ -59,7 +59,7 @@ def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
     state, last = draft.state, draft.state.plan
     assert last is not None
     tested, test = set(state.generation.tested), state.generation.test
-    if state.generation.has_devices and test is not None and test.is_of_standby:
+    if state.footprint.has_device and test is not None and test.is_of_standby:
         tested -= state.losses.keys()  # they may have failed on a link that only devices use
     new = sorted(plan.nodes - last.nodes - tested)
     if not new or state.phase is Phase.FORMING:
@@ -113,7 +113,7 @@ def _failed_in_a_test(state: JobState) -> list[str]:
     While the job trains, a test cannot use the links of its devices. So such a test is enough only
     if the job could grow. The node is then tested on its devices before it gets ranks.
     """
-    is_weak = state.phase is Phase.RUNNING and state.generation.has_devices
+    is_weak = state.phase is Phase.RUNNING and state.footprint.has_device
     is_weak = is_weak and len(usable_nodes(state)) >= state.config.max_nodes
     return [
         node

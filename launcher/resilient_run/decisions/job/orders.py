@@ -34,7 +34,7 @@ def abort(draft: DecisionDraft, reason: str) -> None:
     state, plan = draft.state, draft.state.plan
     assert plan is not None
     inside = draft.inside()
-    timeout_s = max(state.config.interrupt_timeout_s, 3 * (state.usual_step_s or 0.0))
+    timeout_s = state.footprint.leave_s(state.config.interrupt_timeout_s, state.usual_step_s or 0.0)
     if inside and _compares_ranks(state):
         draft.enter(Phase.STOPPING)
         draft.wait(WaitKind.SAME_FAULT, "the other ranks to show whether they fail, too", timeout_s)
@@ -114,7 +114,7 @@ def kill_if_late(draft: DecisionDraft) -> None:
 
 
 def wait_for_killed(draft: DecisionDraft) -> None:
-    draft.wait(WaitKind.KILL, "the killed processes to end", draft.state.config.kill_timeout_s)
+    draft.wait(WaitKind.KILL, "the killed processes to end", draft.state.kill_timeout_s)
 
 
 def kill_late(draft: DecisionDraft, workers: Iterable[Worker], reason: str = TOO_LATE) -> None:

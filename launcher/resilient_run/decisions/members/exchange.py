@@ -60,7 +60,7 @@ def _within_nodes(
     assert state.plan is not None
     error = state.root_cause.error if state.root_cause else None
     is_of_no_device = error is not None and (error.harm is Harm.MEMORY or error.checkpoint)
-    if not state.generation.has_devices or is_of_no_device:
+    if not state.footprint.has_device or is_of_no_device:
         return None
     moves = []
     for rank in sorted(ranks):
