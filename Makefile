@@ -105,8 +105,15 @@ test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
 	$(PYTEST) -m 'security and not slow' tests
 
 # Of the tests with frameworks, this runs one for each of them.
-test-gpu: gpu-venv ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
+test-gpu: ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
+	+@$(EACH) test-gpu-quick $(if $(HAS_GPU),test-gpu-torchtitan)
+
+test-gpu-quick: gpu-venv
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
+
+test-gpu-torchtitan: large-venv
+	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
+	  -m slow -k as_it_is_shipped tests/jobs/recovery/large/test_torchtitan.py
 
 test-gpu-nccl2: export TORCH_DIST_USE_NCCL2 := 1
 test-gpu-nccl2: GPU_REPORT := gpu-report-nccl2

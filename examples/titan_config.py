@@ -42,17 +42,22 @@ def paragraphs(path):
 text_datasets.DATASETS["help"] = DatasetConfig("", paragraphs, lambda sample: sample["text"])
 
 
+def with_help_texts(config):
+    """Replace the tokenizer and the data, which the package of torchtitan does not have."""
+    config.tokenizer, config.hf_assets_path = Bytes.Config(), "."
+    config.dataloader.dataset = config.validator.dataloader.dataset = "help"
+    config.debug.seed = 0
+    return config
+
+
 def made_small(config):
     layers = config.model_spec.model.layers
     del layers[2:]
     for layer in layers:  # FlexAttention would need a compiler
         layer.attention.inner_attention = ScaledDotProductAttention.Config()
-    config.tokenizer, config.hf_assets_path = Bytes.Config(), "."
-    config.dataloader.dataset = config.validator.dataloader.dataset = "help"
     config.training.local_batch_size, config.training.seq_len, config.training.steps = 2, 16, 20
     config.training.mixed_precision_param = "float32"  # so that attention needs no special kernel
-    config.debug.seed = 0
-    return config
+    return with_help_texts(config)
 
 
 def small_llama():

@@ -48,6 +48,7 @@ class Report:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._outcomes: Counter[str] = Counter()
+        self._left_out: dict[str, set[str]] = {}  # the names of the skipped tests, by reason
 
     def pytest_sessionstart(self, session: pytest.Session) -> None:
         self._session = session
@@ -74,6 +75,14 @@ class Report:
                 self._write(f"figure: {name}: {value}")
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        lines = [
+            f"Left out ({reason}): {', '.join(sorted(names))}"
+            for reason, names in sorted(self._left_out.items())
+        ]
+        self._write("\n== left out\n" + ("\n".join(lines) or "nothing"))
+        if lines:
+            num_tests = sum(map(len, self._left_out.values()))
+            terminalreporter.write_line(f"This machine has left out {num_tests} tests.")
         terminalreporter.write_line(f"The report is in {self._path}.")
 
     def pytest_unconfigure(self) -> None:
@@ -85,7 +94,9 @@ class Report:
         self._outcomes[report.outcome] += 1
         self._write(f"{report.outcome.upper()} {report.nodeid}")
         if isinstance(report.longrepr, tuple):  # the file, the line and the reason of a skip
-            self._write(report.longrepr[2])
+            self._write(reason := report.longrepr[2])
+            name = report.nodeid.rpartition("/")[2].partition("[")[0]
+            self._left_out.setdefault(reason.removeprefix("Skipped: "), set()).add(name)
         if report.failed:
             self._write(report.longreprtext)
             for title, text in report.sections:

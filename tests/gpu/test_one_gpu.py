@@ -1,10 +1,14 @@
-"""Two ranks share one GPU, and use gloo because NCCL refuses this."""
+"""What a single GPU can show. Two ranks share it, and use gloo because NCCL refuses this."""
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
+from resilient.devices.nccl import COMMUNICATOR_BYTES
 from tests.components.devices.mesh_results import compare
+from tests.gpu import IS_EMULATED
 from tests.gpu.test_recoveries import KILL, on_mesh, unbroken_on_mesh
 from tests.jobs.recovery.harness import Launch, assert_same_state, entries_of
 
@@ -24,6 +28,45 @@ def test_replicas_recover_from_each_kind_of_fault(launch, unbroken):
     assert "2 ranks share 1 device(s)" in run.stderr, run.text()
     assert "cuda:gloo" in entries_of(run, 0)[-1]["backend"]
     assert_same_state(run, unbroken(num_ranks=2, env=ONE_GPU))
+
+
+def test_the_costs_of_pinning_and_of_a_communicator(python, figure):
+    """A communicator of one rank has no connections. test_memory.py measures those of two."""
+    output = python(
+        f"""
+        import json, mmap, time, torch.distributed as dist
+        from resilient.devices import groups
+        from resilient.state.blocks import pinning
+
+        def seconds(call, *arguments):
+            began_s = time.perf_counter()
+            call(*arguments)
+            return time.perf_counter() - began_s
+
+        ones = torch.ones(1, device=(device := groups.pick_device(0)))
+        num_bytes = 1 << {20 if IS_EMULATED else 31}
+        host = torch.frombuffer(mmap.mmap(-1, num_bytes), dtype=torch.uint8)
+        place = host.fill_(1).data_ptr(), len(host)
+        found = {{"pinning": 1e9 * seconds(pinning.pin, *place) / len(host)}}
+        assert host.is_pinned()
+        found["unpinning"] = 1e9 * seconds(pinning.unpin, *place) / len(host)
+        before_bytes = torch.cuda.mem_get_info()[0]
+        groups.join_alone(device)
+        assert dist.all_reduce(ones, async_op=True).wait() and ones.item() == 1
+        found["taken"] = before_bytes - torch.cuda.mem_get_info()[0]
+        found["abort"] = seconds(groups.leave)
+        found["kept"] = before_bytes - torch.cuda.mem_get_info()[0]
+        print("found", json.dumps(found))
+        """
+    )
+    found = json.loads(output.partition("found ")[2].splitlines()[0])
+    for name in "pinning", "unpinning":
+        figure(f"{name} of host memory", found[name], "s/GB")
+    figure("a communicator of one rank", found["taken"] / 2**20, "MiB")
+    figure("left of it after its abort", found["kept"] / 2**20, "MiB")
+    figure("the abort of an idle communicator", found["abort"], "s")
+    if IS_EMULATED:
+        assert (found["taken"], found["kept"]) == (COMMUNICATOR_BYTES, 0)
 
 
 @pytest.mark.slow

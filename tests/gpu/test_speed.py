@@ -34,9 +34,9 @@ from tests.support.seeds import SEED
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.gpu, needs_gpus(2)]
+pytestmark = pytest.mark.gpu
 SCRIPT = Path(__file__).parent / "scripts" / "speed_script.py"
-NUM_RANKS = 2 if IS_EMULATED else torch.cuda.device_count()
+NUM_RANKS = min(torch.cuda.device_count(), 2 if IS_EMULATED else math.inf)
 NUM_ROUNDS, NUM_WARM_STEPS, NUM_STEPS = (1, 3, 4) if IS_EMULATED else (4, 20, 60)
 STUDENT_T = 2.45  # for a 95 % interval of the difference between two groups of four jobs
 NUM_LATER_STEPS = 3  # the first steps after a recovery may be slower
@@ -205,7 +205,7 @@ def check_variant(name: str, first: StepStart, last: StepStart, facts: dict[str,
     env, has_votes = VARIANTS[name]
     num_steps = last.step - first.step
     assert num_steps >= NUM_STEPS
-    assert last.num_votes - first.num_votes == 2 * num_steps * has_votes
+    assert last.num_votes - first.num_votes == 2 * num_steps * has_votes * (NUM_RANKS > 1)
     assert last.num_gpu_waits == first.num_gpu_waits
     assert (last.num_checkpoints > first.num_checkpoints) == (name == DEFAULTS)
     for variable, ours in OUR_SETTINGS.items():
@@ -243,7 +243,8 @@ def report(figure: Figure, kind: str, size: Size, results: dict[str, list[Measur
 
 def cases() -> list[Any]:
     marks = [pytest.mark.slow if IS_EMULATED else pytest.mark.timeout(4 * 3600)]
-    found = [pytest.param(kind, [*VARIANTS], marks=marks, id=kind) for kind in ("DDP", "FSDP2")]
+    names = [*VARIANTS] if NUM_RANKS > 1 else [DEFAULTS, PLAIN, BASE]  # the others need peers
+    found = [pytest.param(kind, names, marks=marks, id=kind) for kind in ("DDP", "FSDP2")]
     some = pytest.param("DDP", [DEFAULTS, PLAIN, f"{BASE}, no votes"], id="some variants")
     return [some, *found] if IS_EMULATED else found
 
@@ -274,6 +275,7 @@ def test_a_healthy_step_and_a_recovery(launcher, figure, size, monkeypatch, tmp_
 
 
 @only_emulated
+@needs_gpus(2)
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
 def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
     options = ["--memory-checkpoint-every=28"]

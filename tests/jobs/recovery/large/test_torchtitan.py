@@ -7,9 +7,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from resilient.state.places.checkpoint_files import steps_in
+from tests.gpu import IS_EMULATED
 from tests.jobs.recovery.large.runs import FAULTS, MARKS, Case, first_steps, nightly, notes_in
 
 pytestmark = MARKS
@@ -54,6 +56,17 @@ def test_faults_change_no_bit_and_the_log_continues(launcher, references, argume
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
     assert_same_log(run, logged_losses(case.plain(references)), 0)
     assert {its.parent.name for its in run.out.glob("checkpoint/*/.metadata")} >= {"step-9"}
+
+
+@pytest.mark.parametrize("num_ranks", [nightly(1), nightly(2)] if IS_EMULATED else [1, 2])
+def test_the_debug_model_survives_a_kill_as_it_is_shipped(launcher, references, num_ranks):
+    """Its kernels are not deterministic, so only the losses are compared."""
+    if torch.cuda.device_count() < num_ranks:
+        pytest.skip(f"needs {num_ranks} GPUs")
+    case = titan("--as-shipped", num_ranks)
+    run = case.run(launcher, "--memory-checkpoint-every=2 --inject=kill:rank=0,step=7")
+    assert (run.code, run.generations) == (0, 2) and first_steps(run)[1] > 0, run.text()
+    assert_same_log(run, logged_losses(case.plain(references)), 0 if IS_EMULATED else 0.01)
 
 
 @pytest.mark.nightly

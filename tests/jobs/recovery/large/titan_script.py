@@ -15,17 +15,19 @@ import torch
 from msgspec.structs import replace
 from torchtitan.hf_datasets.text_datasets import DATASETS
 from torchtitan.models.deepseek_v3.config_registry import deepseek_v3_debugmodel
+from torchtitan.models.llama3.config_registry import llama3_debugmodel
 from torchtitan.trainer import Trainer
 
 from examples import titan_config
 from resilient.protocol import startup
+from tests.gpu import IS_EMULATED
 from tests.jobs.recovery.large import probe
 from tests.support.step_gate import wait_for_step
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--out", type=Path)
 parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGTERM after this step")
-for flag in "plain", "experts", "graphs", "recompute", "no-copies", "shuffle":
+for flag in "plain", "experts", "graphs", "recompute", "no-copies", "shuffle", "as-shipped":
     parser.add_argument(f"--{flag}", action="store_true")
 args, further = parser.parse_known_args()
 
@@ -47,6 +49,15 @@ def tested():
         data.sample_processor = lambda sample: sample["text"][:20]
     if not args.recompute:
         config.activation_checkpoint, config.loss = None, config.loss.loss_fn
+    return config
+
+
+def as_shipped():
+    """Return the debug model of torchtitan. The emulator has no kernels for it, so it shrinks."""
+    prepare = titan_config.made_small if IS_EMULATED else titan_config.with_help_texts
+    config = prepare(llama3_debugmodel())
+    config.dump_folder, config.training.steps = str(args.out), 9
+    config.metrics.enable_tensorboard = True
     return config
 
 
@@ -90,7 +101,7 @@ Trainer.train_step, Trainer.forward_backward_step, Trainer.train = (
     forward_backward_step,
     train,
 )
-titan_config.tested = tested
+titan_config.tested = as_shipped if args.as_shipped else tested
 if args.no_copies:  # as if the node with the copies had been lost, too
     os.environ.update(startup.as_variable(replace(startup.read_settings(), memory_path="")))
 if not args.plain:
