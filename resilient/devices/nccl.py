@@ -106,7 +106,7 @@ COMMUNICATOR_BYTES = 500 << 20
 _CONNECTED_AT_ONCE = re.compile("^default_pg$|(^|_)(pp|pipeline)(_|$)", re.IGNORECASE)
 """The descriptions of the groups that begin with single messages: the default one in a restore, and
 that of a pipeline. Torch would create a communicator for each pair of their ranks."""
-_HOOK_ID = 0x7265_7369
+_HOOK_ID, _PAIRS_KEY = 0x7265_7369, "resilient/has-pairs"
 _IN_USE_S = 2.0
 """After this time, work on the device is taken to wait for a communicator that was revoked."""
 _FAILURE = re.compile(r"NCCL .*(failed|timed out|aborted|Async Error)")
@@ -411,30 +411,43 @@ class _FirstUse:
 
     Torch calls the hook for DDP and for compiled code, too. The hook stays, because torch cannot
     remove it while any thread uses the group. It must not refer to the group, which owns it.
+
+    A single message before that operation gets a communicator of its own from torch, because the
+    other ranks may never come. Its receiver may look for it only later, so such a group is left to
+    torch altogether.
     """
 
     def __init__(self, group: Any, device: torch.device) -> None:
-        self._backend, self._name, self._device = (
-            backend_of(group, "cuda"),
-            group.group_name,
-            device,
-        )
+        self._backend, self._device = backend_of(group, "cuda"), device
+        self._name, self._store = group.group_name, group.get_group_store()
         self._has_gloo = backend_of(group, "cpu") is not None
-        self._is_connected = False
+        self._is_over = self._has_pair = False
 
     def connect(self, operation: Any) -> None:
-        if self._is_connected or not self._needs_communicator(operation):
+        if self._is_over or not self._is_on_device(operation):
             return
-        if not num_collectives(self._backend):  # else a barrier with `device_ids` has connected it
-            self._backend.eager_connect_single_device(self._device)
-        self._is_connected = True
-
-    def _needs_communicator(self, operation: Any) -> bool:
-        if not (tensors := operation.input_tensors or operation.output_tensors):
-            return not self._has_gloo  # a barrier prefers gloo
+        backend = self._backend
         is_single = operation.name.name in ("SEND", "RECV") and not is_in_batch(self._name)
-        # The other ranks of a larger group may never come, so torch connects only these two.
-        return tensors[0].is_cuda and (not is_single or self._backend.size() == 2)
+        if is_single and backend.size() > 2:
+            self._has_pair = True
+            return
+        # A barrier with `device_ids` may have connected the group.
+        if not num_collectives(backend) and not self._has_any_rank_a_pair():
+            backend.eager_connect_single_device(self._device)
+        self._is_over = True
+
+    def _is_on_device(self, operation: Any) -> bool:
+        tensors = operation.input_tensors or operation.output_tensors
+        return tensors[0].is_cuda if tensors else not self._has_gloo  # a barrier prefers gloo
+
+    @waits.reported
+    def _has_any_rank_a_pair(self) -> bool:
+        store, size = self._store, self._backend.size()
+        if self._has_pair:
+            store.set(_PAIRS_KEY, "1")
+        elif store.add(f"{_PAIRS_KEY}/none", 1) == size:
+            store.set(_PAIRS_KEY, "0")
+        return bool(store.get(_PAIRS_KEY) == b"1")
 
 
 waits.never_compile(_FirstUse.connect, with_callees=True)

@@ -131,6 +131,12 @@ def main(job):
         if rank < 2:
             dist.recv(y, 0, group) if rank else dist.send(x, 1, group)
 
+    def around_a_collective(group):
+        message(group)
+        work = dist.isend(x, 1, group) if rank == 0 else None
+        dist.all_reduce(y, group=group)
+        dist.recv(y, 0, group) if rank == 1 else work and work.wait()
+
     uses = {
         "host": lambda group: (dist.all_reduce(torch.ones(1), group=group), dist.barrier(group)),
         "functional": lambda group: functional.all_reduce(x, "sum", group).wait(),
@@ -140,7 +146,7 @@ def main(job):
         "batch": lambda group: (ring(group), message(group), dist.all_reduce(x, group=group)),
         "pair": message,
         "barrier": dist.barrier,
-        "messages first": lambda group: (message(group), ring(group), message(group)),
+        "message first": around_a_collective,
     }
     added = {}
     for name, use in uses.items():
@@ -162,7 +168,7 @@ def test_a_group_connects_at_its_first_use_in_a_thread_that_can_be_abandoned(lau
     run = launch(script=launcher.script(FIRST_USES), num_ranks=3).wait()
     assert run.code == 0 and run.generations == 1, run.text()
     in_thread = {name: [1, 1] for name in ("functional", "ddp", "batch", "pair", "barrier")}
-    assert json.loads(run.stdout) == {"host": [0, 0], **in_thread, "messages first": [2, 1]}
+    assert json.loads(run.stdout) == {"host": [0, 0], **in_thread, "message first": [2, 0]}
 
 
 OWN_GROUPS = """

@@ -55,6 +55,7 @@ def test_the_report_has_versions_outcomes_and_figures(tmp_path: Path) -> None:
     assert "FAILED test_it.py::test_fails\n" in report and "RuntimeError: wrong sum" in report
     assert "Captured stdout call\nthe output of a rank\n" in report
     assert "SKIPPED test_it.py::test_skips\n" in report and "needs 9 GPUs" in report
+    assert "== left out\nLeft out (needs 9 GPUs): test_it.py::test_skips\n" in report
     assert report.endswith("1 passed, 1 failed, 1 skipped; exit code 1\n")
 
 

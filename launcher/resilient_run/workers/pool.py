@@ -674,9 +674,8 @@ class WorkerPool:
         reading = process.page.read()
         if reading.generation < 0 or reading.activity == Activity.STARTING:
             return False
-        return (
-            reading.generation <= self._aborted_generation or reading.activity == Activity.WAITING
-        )
+        has_left = reading.activity == Activity.WAITING
+        return has_left or reading.generation <= self._aborted_generation
 
     def _renew(self, process: WorkerProcess) -> bool:
         """Give a worker the new process that it has asked for. Return whether the worker lives on.

@@ -720,10 +720,9 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
     # fault.
     if not known.killed:
+        is_victim = event.in_abort and may_have_victims(draft.state)
         draft.fault(
-            FaultKind.VICTIM
-            if event.in_abort and may_have_victims(draft.state)
-            else FaultKind.DIED,
+            FaultKind.VICTIM if is_victim else FaultKind.DIED,
             event.worker,
             event.step,
             began_s=draft.time_ago(event.age_s),
