@@ -153,8 +153,8 @@ def adapt_checkpoints() -> None:
     """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
     from resilient.devices import step_clock
     from resilient.protocol.node_memory import ledger
-    from resilient.state.keeping import memory
-    from resilient.state.places import memory_checkpoint as module
+    from resilient.state.committed_step import memory
+    from resilient.state.copies import memory_checkpoint as module
 
     def work_s() -> float:
         reading = clock.read()

@@ -132,7 +132,7 @@ class Log:
 
     def hide_waits(self) -> None:
         """Keep the other workload's turns from the job, which measures what its copies cost."""
-        from resilient.state.places import memory_checkpoint
+        from resilient.state.copies import memory_checkpoint
 
         times = {"monotonic": lambda: time.monotonic() - self.waited_s}
         memory_checkpoint.time = SimpleNamespace(**vars(time) | times)

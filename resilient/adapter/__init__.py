@@ -18,7 +18,7 @@ from resilient.state.objects.plain import Fields
 from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView, Shard
 from resilient.state.objects.values import dump, load
-from resilient.state.small.internals import Internals
+from resilient.state.small_state.internals import Internals
 
 __all__ = [
     "Adapter",

@@ -17,7 +17,7 @@ from resilient.data.reader import END, ReadError
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
 from resilient.state.objects.values import dump, load
-from resilient.state.small.rng import RandomState
+from resilient.state.small_state.rng import RandomState
 
 
 class KeptFrameworkLoader(KeptLoader):

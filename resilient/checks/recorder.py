@@ -54,7 +54,7 @@ from resilient.state.objects.walk import (
     is_readable,
     parts_in,
 )
-from resilient.state.small.rng import RandomState
+from resilient.state.small_state.rng import RandomState
 from resilient.torch_private.tensors import is_dtensor, local_tensor
 
 NUM_COLUMNS = 7

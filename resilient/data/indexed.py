@@ -47,7 +47,7 @@ from resilient.gradients.batches import (
 from resilient.outages import outage_of
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
-from resilient.state.small.rng import Generators, RandomState, set_seed
+from resilient.state.small_state.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 
 _WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")

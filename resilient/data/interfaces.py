@@ -190,7 +190,7 @@ class Hooks(Protocol):
 
     @property
     def next_skips(self) -> range:
-        """The next run of skipped steps, where 0 is the step in progress; see keeping/skips.py."""
+        """The next run of skipped steps, where 0 is the step in progress; see `SkippedSteps`."""
 
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         """Note that the loading of these samples has raised the error, for the job's last lines.

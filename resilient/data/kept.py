@@ -38,7 +38,7 @@ from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.state.gather import gather_distinct, gather_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
 from resilient.torch_private.data_loader import failed_indices
 

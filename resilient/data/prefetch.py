@@ -28,7 +28,7 @@ from resilient.data.sampling import parts_of
 from resilient.errors import ConfigError
 from resilient.state.objects.values import is_generator, is_plain_object
 from resilient.state.objects.walk import attributes_of
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 
 Tag = TypeVar("Tag")
 

@@ -42,7 +42,7 @@ from resilient.data.variables import Values, VariableWatch, Writes
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.state.objects.plain import Fields
-from resilient.state.small.rng import Generators, RandomState, set_seed
+from resilient.state.small_state.rng import Generators, RandomState, set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     CarefulLoader,

@@ -43,7 +43,7 @@ from resilient.gradients.batches import mix
 from resilient.outages import outage_of
 from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,

@@ -27,7 +27,7 @@ from resilient.data.contents import checksum_of
 from resilient.errors import ConfigError
 from resilient.state.gather import gather, is_equal_on_all_ranks
 from resilient.state.objects.values import Converter, dump, fill, is_generator, load
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 
 _PLACES = (("rank", "num_replicas"), ("rank", "world_size"), ("process_index", "num_processes"))
 """The attributes in which samplers keep their rank and the number of ranks."""

@@ -33,7 +33,7 @@ from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import mix
 from resilient.state.objects.values import dump, load
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,

@@ -25,7 +25,7 @@ from resilient.data.libraries import is_stateful
 from resilient.data.processes import sendable
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.rng import set_seed
 
 WORKER_OPTIONS = (
     "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",

@@ -39,7 +39,7 @@ from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.state.gather import add_words, gather
-from resilient.state.small.rng import RandomState, set_seed
+from resilient.state.small_state.rng import RandomState, set_seed
 from resilient.torch_private.data_loader import keeping_child_handler
 from resilient.torch_private.process_groups import is_group_fake
 

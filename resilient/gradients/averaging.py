@@ -40,7 +40,7 @@ from resilient.gradients.batches import GlobalBatch, mix
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.rng import set_seed
 from resilient.stderr import say
 from resilient.torch_private.ddp import bypass_reducer
 from resilient.torch_private.tensors import count_nodes, fsdp_modules

@@ -20,7 +20,7 @@ from resilient.errors import ConfigError
 from resilient.gradients.buckets import Buffers
 from resilient.gradients.exact import DeterministicReducer
 from resilient.state.gather import gather
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.rng import set_seed
 from resilient.state.snapshot import same_bits
 from resilient.torch_private.tensors import tree_leaves, tree_map
 

@@ -4,8 +4,9 @@ Theory of operation
 -------------------
 
 A healthy step is not looked at. The state is scanned for poison only when it is copied (see
-state/keeping/poison.py), when the ranks compare it, before code that may save the model, and at the
-end. A rank that finds poison leaves the generation. The job then returns to its newest checkpoint.
+state/committed_step/poison.py), when the ranks compare it, before code that may save the model,
+and at the end. A rank that finds poison leaves the generation. The job then returns to its newest
+checkpoint.
 
 The ranks *watch* the steps that they repeat; see checks/watch.py. **No rank commits a watched step
 before all ranks have found their states finite.** If the poison does not come again, the job has

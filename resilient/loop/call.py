@@ -55,6 +55,7 @@ from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.setup.loop_changes import LoopChanges
+from resilient.state.copies.checkpoint_reader import newest_objects
 from resilient.state.gather import make_own_group, maxima, reduce_words
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
@@ -63,8 +64,7 @@ from resilient.state.objects.optimizers import KeptGradients, with_driven
 from resilient.state.objects.plain import State
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.objects.walk import ATOMS
-from resilient.state.places.checkpoint_reader import newest_objects
-from resilient.state.small.rng import Generators, seed_rank
+from resilient.state.small_state.rng import Generators, seed_rank
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, split_axis

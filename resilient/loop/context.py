@@ -28,7 +28,7 @@ from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.state.objects.fills import Record
 from resilient.state.protect import Protected
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 
 
 class AgentConnection(Protocol):

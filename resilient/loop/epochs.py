@@ -41,8 +41,8 @@ from resilient.protocol.model import ResumeKind
 from resilient.state import settings
 from resilient.state.gather import gather_words
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small.record import EpochStart
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.record import EpochStart
+from resilient.state.small_state.rng import set_seed
 from resilient.stderr import say
 
 NAME = "job.epochs"

@@ -16,7 +16,7 @@ from resilient.loop.context import ProcessContext
 from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.check_records import CUT
-from resilient.state.small.rank_state import is_comparison_due
+from resilient.state.small_state.rank_state import is_comparison_due
 from resilient.stderr import say
 
 if TYPE_CHECKING:

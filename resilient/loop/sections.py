@@ -26,8 +26,8 @@ from resilient.protocol.model import ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.gather import gather_words
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small.record import record_of
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.record import record_of
+from resilient.state.small_state.rng import set_seed
 from resilient.stderr import say
 
 NAME = "job.every"

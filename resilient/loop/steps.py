@@ -274,7 +274,7 @@ class Steps:
 
     @property
     def is_skipped(self) -> bool:
-        """Whether the job leaves out the batch of the step in progress; see keeping/skips.py."""
+        """Whether the job leaves out the batch of the step in progress; see `SkippedSteps`."""
         return self._context.step in self._protected.skipped and not self.is_in_section
 
     @property

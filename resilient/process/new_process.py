@@ -40,8 +40,8 @@ from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CODE_VERSION
-from resilient.state.places.part_files import PartImage, as_tail, read_image, tail_of
-from resilient.state.small.rng import Generators
+from resilient.state.copies.part_files import PartImage, as_tail, read_image, tail_of
+from resilient.state.small_state.rng import Generators
 from resilient.stderr import say
 
 

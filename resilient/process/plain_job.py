@@ -39,7 +39,7 @@ from resilient.setup.build import modules_in
 from resilient.state.gather import gather
 from resilient.state.objects.nested import with_nested
 from resilient.state.objects.optimizers import with_driven
-from resilient.state.small.rng import RandomState, seed_rank
+from resilient.state.small_state.rng import RandomState, seed_rank
 from resilient.torch_private import ddp
 
 _REBUILDING = ("rebuild", "max_batch_size", "whole_batches", "equal_batches")

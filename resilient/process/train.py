@@ -76,15 +76,15 @@ from resilient.services.waiting import service_of
 from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
 from resilient.setup.loop_changes import LoopChanges
-from resilient.state.keeping.live import FIRST_STEPS
+from resilient.state.committed_step.live import FIRST_STEPS
+from resilient.state.copies import checkpoint_writer
+from resilient.state.copies.arena import Arena
+from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.checkpoint_reader import step_to_resume
+from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.objects import fills
-from resilient.state.places import checkpoint_writer
-from resilient.state.places.arena import Arena
-from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.checkpoint_reader import step_to_resume
-from resilient.state.places.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
-from resilient.state.small.record import by_sections, record_of
+from resilient.state.small_state.record import by_sections, record_of
 from resilient.stderr import say, write
 from resilient.torch_private import compiler, gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL

@@ -23,8 +23,8 @@ A write replaces the oldest record, but spares the newest ones of the three step
 worker is killed while it writes, only this write is lost.
 
 The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
-state/small/record_writer.py. Such an area has the ticket, the tail, and then the worker's bytes.
-**The record counts only if its ticket is the sum of `ticket_base` and the words of the tail.**
+state/small_state/record_writer.py. Such an area has the ticket, the tail, and then the worker's
+bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the tail.**
 
 `pin` keeps the state of a step that is in a memory checkpoint for longer.
 """

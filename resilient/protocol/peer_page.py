@@ -9,7 +9,7 @@ It runs over their network, which still works if the link for the training is do
 ranks commit this step, and it gives the record to the kernel in the same call. So if any rank has
 committed a step, the records of all ranks are on their way, and even the death of all processes of
 a node cannot take them back. Only in a gated step, the values on a GPU follow later; see
-state/small/record_writer.py.
+state/small_state/record_writer.py.
 
 **A step never waits for the next node.** Nothing is confirmed, and a thread sends what the kernel
 does not take at once. So a lost node can still take a record with it: if the record was too large

@@ -34,7 +34,7 @@ from resilient.errors import ConfigError
 from resilient.setup.first_values import Effects, FirstValues
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.fills import pending_writes
-from resilient.state.small.rng import Generators, RandomState
+from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
 
 Key = tuple[str, int]

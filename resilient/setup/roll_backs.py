@@ -24,7 +24,7 @@ from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
-from resilient.state.places.checkpoint_files import read_regular, steps_in
+from resilient.state.copies.checkpoint_files import read_regular, steps_in
 from resilient.state.protect import Protected
 from resilient.stderr import say
 

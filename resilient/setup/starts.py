@@ -15,8 +15,8 @@ from resilient.errors import CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.setup import roll_backs
-from resilient.state.places import checkpoint_writer
-from resilient.state.places.checkpoint_files import INDEX, manifest_name, step_dir, steps_in
+from resilient.state.copies import checkpoint_writer
+from resilient.state.copies.checkpoint_files import INDEX, manifest_name, step_dir, steps_in
 from resilient.stderr import say
 
 MAX_LISTED = 10

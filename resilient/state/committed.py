@@ -32,7 +32,7 @@ class CommittedState:
         snapshot: the tensor state by reference, and copies of the metadata.
         watch: has the checksums of the tensor state at the commit.
         is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
-        is_sealed: the arena has a checksum of these values; see keeping/sealing.py.
+        is_sealed: the arena has a checksum of these values; see committed_step/sealing.py.
 
     Args:
         watch: of tensors with the same values. Otherwise the tensor state is read now.
@@ -107,7 +107,7 @@ class KnownWrites(Replicated):
     Attributes:
         early: how much the script changes between a commit and the next optimizer step.
         before_batches: how much the code before the batches of an epoch writes to.
-        late: 1 if the script has written after an optimizer step; see keeping/late_writes.py.
+        late: 1 if the script has written after its optimizer; see committed_step/late_writes.py.
     """
 
     NAME = "job.writes"

@@ -124,7 +124,7 @@ def open_node_of(tensor: torch.Tensor) -> Node:
 
 def bytes_or_hole(copy: torch.Tensor) -> bytes | torch.Tensor:
     """Return the bytes of a contiguous tensor to which nobody writes any more. Those on a device
-    stay there, as a *hole*; see small/record.py."""
+    stay there, as a *hole*; see small_state/record.py."""
     # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
     data = copy.as_strided((copy.numel(),), (1,)).view(torch.uint8)
     return data.numpy().tobytes() if data.is_cpu else data

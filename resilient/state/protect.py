@@ -4,8 +4,8 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
 into them.
 
-The classes in keeping/ do the work. This module has only the sequences in which several of them
-take part: entering a generation, committing a step, and leaving the generation.
+The classes in committed_step/ do the work. This module has only the sequences in which several of
+them take part: entering a generation, committing a step, and leaving the generation.
 """
 
 from __future__ import annotations
@@ -18,29 +18,29 @@ from torch import Tensor, nn
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumePoint, StateCopy
 from resilient.protocol.page import Page
-from resilient.state.keeping.changes import ScriptChanges
-from resilient.state.keeping.context import RankContext
-from resilient.state.keeping.disk import DiskSaver
-from resilient.state.keeping.live import LiveState
-from resilient.state.keeping.memory import MemorySaver
-from resilient.state.keeping.poison import PoisonCheck
-from resilient.state.keeping.replay import Replay
-from resilient.state.keeping.replicas import Replicas
-from resilient.state.keeping.result import KeptResult
-from resilient.state.keeping.resumption import Resumption
-from resilient.state.keeping.sealing import Sealing
-from resilient.state.keeping.sections import SectionCommit
-from resilient.state.keeping.skips import SkippedSteps
-from resilient.state.keeping.sources import Sources
-from resilient.state.manifest import Mesh, Placement
-from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.places import checkpoint_writer
-from resilient.state.places.arena import Arena
-from resilient.state.places.memory_checkpoint import (
+from resilient.state.committed_step.changes import ScriptChanges
+from resilient.state.committed_step.context import RankContext
+from resilient.state.committed_step.disk import DiskSaver
+from resilient.state.committed_step.live import LiveState
+from resilient.state.committed_step.memory import MemorySaver
+from resilient.state.committed_step.poison import PoisonCheck
+from resilient.state.committed_step.replay import Replay
+from resilient.state.committed_step.replicas import Replicas
+from resilient.state.committed_step.result import KeptResult
+from resilient.state.committed_step.resumption import Resumption
+from resilient.state.committed_step.sealing import Sealing
+from resilient.state.committed_step.sections import SectionCommit
+from resilient.state.committed_step.skips import SkippedSteps
+from resilient.state.committed_step.sources import Sources
+from resilient.state.copies import checkpoint_writer
+from resilient.state.copies.arena import Arena
+from resilient.state.copies.memory_checkpoint import (
     MemoryCheckpoints,
 )
-from resilient.state.places.part_files import estimate_bytes
-from resilient.state.small.rank_state import (
+from resilient.state.copies.part_files import estimate_bytes
+from resilient.state.manifest import Mesh, Placement
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.small_state.rank_state import (
     RankState,
 )
 from resilient.torch_private.waits import never_compile

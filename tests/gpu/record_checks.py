@@ -20,8 +20,8 @@ from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordReceiver, RecordSender
 from resilient.state.objects.optimizers import hyperparameters_in
 from resilient.state.protect import Protected
-from resilient.state.small.open_record import closed_part, without_waiting
-from resilient.state.small.record import RankRecord, record_of
+from resilient.state.small_state.open_record import closed_part, without_waiting
+from resilient.state.small_state.record import RankRecord, record_of
 from resilient.state.verdict import Verdict
 from tests.support.waiting import wait_until
 

@@ -22,9 +22,9 @@ ON = "--arena=yes"
 SET_UP = """
         from resilient.errors import CheckpointError, CheckpointMissing
         from resilient.protocol.node_memory.arenas import NodeArenas
-        from resilient.state.places import arena as module
+        from resilient.state.copies import arena as module
         from resilient_run.workers.gpu_keeper import GpuKeeper
-        from tests.components.state.places.test_arena import LABEL, in_killed_process, sealed
+        from tests.components.state.copies.test_arena import LABEL, in_killed_process, sealed
         node, gpu, MIB = NodeArenas.create(), torch.device("cuda", 0), 1 << 20
         node.keeper_path = GpuKeeper().path
         def begin(arena):

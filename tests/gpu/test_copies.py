@@ -11,11 +11,11 @@ import torch
 
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.checkpoints import NodeMemory
-from resilient.state.blocks import pinning
-from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints
-from resilient.state.places.part_files import PartImage, view_of
+from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.state.copies.part_files import PartImage, view_of
 from resilient.state.protect import Protected
+from resilient.state.shared_memory import pinning
 from resilient.state.snapshot import ToHost
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of

@@ -36,7 +36,7 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
-DISK = "tests/components/state/places/test_checkpoint_writer.py::"
+DISK = "tests/components/state/copies/test_checkpoint_writer.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
@@ -50,20 +50,20 @@ STREAMS = "tests/components/data/test_stream.py::"
 MUTANTS = {
     # ------------------------------------------------------------ the state
     "a provisional commit overwrites the buffers of the step before": Mutant(
-        "resilient/state/keeping/live.py",
+        "resilient/state/committed_step/live.py",
         old="gate = self._gate if self._open and self._open.before else None",
         new="gate = None",
         killer=PROVISIONAL
         + "test_the_verdict_decides_with_which_step_a_survivor_continues[False-True]",
     ),
     "the optimizer does not wait for the copy": Mutant(
-        "resilient/state/keeping/live.py",
+        "resilient/state/committed_step/live.py",
         old="context.wait_for_copies()",
         new="pass",
         killer=PROTECT + "test_the_optimizer_waits_for_the_copy_of_the_last_step",
     ),
     "a step does not mark the state as changed": Mutant(
-        "resilient/state/keeping/live.py",
+        "resilient/state/committed_step/live.py",
         old="committed.is_dirty = True\n\n    def _looks_for",
         new="pass\n\n    def _looks_for",
         killer=PROTECT + "test_fused_steps_do_not_move_versions_but_are_seen[SGD-fused]",
@@ -75,10 +75,10 @@ MUTANTS = {
         killer=PROTECT + "test_what_is_held_when",
     ),
     "a copy is not read back": Mutant(
-        "resilient/state/places/memory_checkpoint.py",
+        "resilient/state/copies/memory_checkpoint.py",
         old="return self._watch.written({name: copies[name] for name in names})",
         new="return set()",
-        killer="tests/components/state/places/test_memory_checkpoint.py::"
+        killer="tests/components/state/copies/test_memory_checkpoint.py::"
         "test_a_torn_copy_is_repeated_or_is_no_checkpoint[False]",
     ),
     "a restored attribute of an optimizer is taken for one of the set-up": Mutant(
@@ -88,7 +88,7 @@ MUTANTS = {
         killer=OPTIMIZERS + "test_a_helper_that_outlives_the_call_stays_in_the_state",
     ),
     "the checkpoints of abandoned steps stay": Mutant(
-        "resilient/state/keeping/resumption.py",
+        "resilient/state/committed_step/resumption.py",
         old="checkpoints.erase_after(point.version)",
         new="pass",
         killer=PROTECT + "test_the_memory_checkpoints_of_abandoned_steps_are_erased",
@@ -124,26 +124,26 @@ MUTANTS = {
         killer="tests/components/state/test_transfer.py::test_the_newest_record_reaches_its_rank",
     ),
     "a fork without Python's hooks shares the arena": Mutant(
-        "resilient/state/blocks/host.py",
+        "resilient/state/shared_memory/host.py",
         old="_advise(pages, mmap.MADV_DONTFORK)",
         new="pass",
-        killer="tests/components/state/places/test_arena.py::"
+        killer="tests/components/state/copies/test_arena.py::"
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
     "the files of a checkpoint get no fsync": Mutant(
-        "resilient/state/places/checkpoint_writer.py",
+        "resilient/state/copies/checkpoint_writer.py",
         old="os.fsync(file.fileno())",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directories of a checkpoint get no fsync": Mutant(
-        "resilient/state/places/checkpoint_writer.py",
+        "resilient/state/copies/checkpoint_writer.py",
         old="os.fsync(fd)",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directory of the metadata gets no fsync": Mutant(
-        "resilient/state/places/checkpoint_writer.py",
+        "resilient/state/copies/checkpoint_writer.py",
         old="_sync(pending / METADATA)",
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",

@@ -20,19 +20,12 @@ import numpy
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.state.encoding import Node, encode, unpack
-from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
-from resilient.state.moving.reshard import first_names, join
-from resilient.state.objects.nested import SEPARATOR
-from resilient.state.objects.optimizer_values import TAG
-from resilient.state.objects.values import content_of, load
-from resilient.state.owners import object_of
-from resilient.state.places.checkpoint_files import (
+from resilient.state.copies.checkpoint_files import (
     STEP_DIR,
     check_files,
     step_dir,
 )
-from resilient.state.places.checkpoint_reader import (
+from resilient.state.copies.checkpoint_reader import (
     check,
     newest_complete,
     read_manifest,
@@ -40,7 +33,14 @@ from resilient.state.places.checkpoint_reader import (
     read_record,
     read_tensors,
 )
-from resilient.state.small.record import record_of
+from resilient.state.encoding import Node, encode, unpack
+from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
+from resilient.state.moving.reshard import first_names, join
+from resilient.state.objects.nested import SEPARATOR
+from resilient.state.objects.optimizer_values import TAG
+from resilient.state.objects.values import content_of, load
+from resilient.state.owners import object_of
+from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import Tensors
 from resilient.stderr import say
 

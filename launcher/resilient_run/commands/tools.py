@@ -30,7 +30,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from resilient.errors import ConfigError
-from resilient.state.places.checkpoint_files import (
+from resilient.state.copies.checkpoint_files import (
     UNFINISHED,
     CheckpointSummary,
     check_files,
@@ -118,7 +118,7 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
         )
     check: Callable[[Path], object] = check_files
     if arguments.verify:
-        from resilient.state.places.checkpoint_reader import check  # imports torch
+        from resilient.state.copies.checkpoint_reader import check  # imports torch
 
     found: list[CheckpointSummary] = []
     for summary in summaries(arguments.directory, check):

@@ -26,9 +26,9 @@ import torch
 from resilient.errors import CheckpointError
 from resilient.process_title import set_process_title
 from resilient.protocol.node_memory.checkpoints import MemoryCheckpoint, NodeMemory
-from resilient.state.places import checkpoint_writer
-from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.memory_checkpoint import SlotContent, read_slot
+from resilient.state.copies import checkpoint_writer
+from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
 from resilient_run.helpers import peer_checkpoint
 
 POLL_S = 0.01

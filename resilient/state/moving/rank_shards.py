@@ -39,7 +39,7 @@ from resilient.state.objects.optimizers import (
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of, without
 from resilient.state.parts import Part, as_part
-from resilient.state.small.buffers import PREFIX
+from resilient.state.small_state.buffers import PREFIX
 from resilient.state.snapshot import StateSnapshot
 
 _COPY_AFTER_DDP = (

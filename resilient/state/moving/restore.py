@@ -29,7 +29,6 @@ from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.model import DISTANCES, StateCopy
 from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
-from resilient.state.blocks.storages import is_own_memory
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
@@ -50,8 +49,9 @@ from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.state.parts import Part, as_part
-from resilient.state.small.rank_state import RankState
-from resilient.state.small.record import num_sections_in, record_of, without_generators
+from resilient.state.shared_memory.storages import is_own_memory
+from resilient.state.small_state.rank_state import RankState
+from resilient.state.small_state.record import num_sections_in, record_of, without_generators
 from resilient.state.snapshot import StateSnapshot, on_device
 
 OTHER_DIVISION = (

@@ -12,7 +12,7 @@ from resilient.data.variables import Writes
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import GlobalBatch
 from resilient.protocol.anomalies import StepSpans, next_run
-from resilient.state.small.rng import RandomState, set_seed
+from resilient.state.small_state.rng import RandomState, set_seed
 
 
 class Hooks:

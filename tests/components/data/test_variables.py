@@ -21,7 +21,7 @@ from resilient.data import contents
 from resilient.data.samples import checksum_of_samples
 from resilient.errors import Interrupted
 from resilient.protocol.model import ResumePoint
-from resilient.state.small.rng import set_seed
+from resilient.state.small_state.rng import set_seed
 from tests.components.loop.test_steps import BEGINNING, Process
 
 FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps

@@ -27,7 +27,7 @@ from resilient.loop.injector import Injector
 from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.state.small.record import record_of
+from resilient.state.small_state.record import record_of
 from resilient.torch_private import gloo
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until

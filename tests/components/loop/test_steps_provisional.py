@@ -255,7 +255,7 @@ def test_a_rank_gates_only_with_a_checkpoint_and_without_late_writes(habit):
 @pytest.mark.parametrize("changes_at", [None, 5, 11])
 def test_a_twin_stops_the_gate_for_good_only_if_it_changes(changes_at, monkeypatch):
     """The write moves no version counter, and is in no step that compares checksums."""
-    monkeypatch.setattr("resilient.state.keeping.late_writes.TWIN_STEPS", 8)
+    monkeypatch.setattr("resilient.state.committed_step.late_writes.TWIN_STEPS", 8)
     process, gated = GatedProcess(), []
     add_inner_average(training := Training())
     with process.train(training):

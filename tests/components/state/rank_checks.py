@@ -18,8 +18,9 @@ from torch import nn
 from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
-from resilient.state.keeping.replicas import Replicas
-from resilient.state.keeping.resumption import Resumption
+from resilient.state.committed_step.replicas import Replicas
+from resilient.state.committed_step.resumption import Resumption
+from resilient.state.copies import checkpoint_reader, checkpoint_writer
 from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard
 from resilient.state.moving import transfer
@@ -27,7 +28,6 @@ from resilient.state.moving.restore import Restoration
 from resilient.state.moving.routes import Route
 from resilient.state.moving.transfer import Link, copy_parts
 from resilient.state.parts import as_part
-from resilient.state.places import checkpoint_reader, checkpoint_writer
 from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private import gloo

@@ -32,13 +32,13 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.checkpoints import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
+from resilient.state.copies import checkpoint_reader, memory_checkpoint
+from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.objects.nested import with_nested
 from resilient.state.objects.plain import State
 from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.places import checkpoint_reader, memory_checkpoint
-from resilient.state.places.checkpoint_files import DiskRequest
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints
-from resilient.state.places.part_files import PartImage, read_image
 from resilient.state.protect import Protected
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
@@ -228,7 +228,7 @@ BUILDS = {
 def test_interrupted_and_entered_again(name, where, reuse, monkeypatch):
     """Three steps, an interruption somewhere in the fourth, four more: as if nothing had been."""
     # A restore overwrites its witnesses in any case, and a real model has further gradients.
-    monkeypatch.setattr("resilient.state.small.gradients._MAX_FURTHER", 0)
+    monkeypatch.setattr("resilient.state.small_state.gradients._MAX_FURTHER", 0)
     build = BUILDS[name]
     torch.manual_seed(5)
     unbroken = Run(Protected(), build).train(8)

@@ -14,8 +14,8 @@ from torch import nn
 
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.checkpoints import NodeMemory
-from resilient.state.keeping.live import FIRST_STEPS
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints
+from resilient.state.committed_step.live import FIRST_STEPS
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
 from tests.support.forms import slow
 

@@ -29,8 +29,8 @@ from resilient.state.manifest import Metadata
 from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
-from resilient.state.small import rank_state
-from resilient.state.small.rank_state import RankState
+from resilient.state.small_state import rank_state
+from resilient.state.small_state.rank_state import RankState
 from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until

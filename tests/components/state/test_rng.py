@@ -10,7 +10,7 @@ import torch
 
 from resilient.errors import CheckpointCorrupt
 from resilient.state.encoding import encode
-from resilient.state.small.rng import Generators, RandomState, seed_all
+from resilient.state.small_state.rng import Generators, RandomState, seed_all
 from tests.components.harness import run_alone
 from tests.support.seeds import SEED
 
@@ -109,7 +109,7 @@ def test_in_another_process(warm, tmp_path):
     code = (
         "import random, sys, numpy, torch\n"
         "from resilient.state import encoding\n"
-        "from resilient.state.small import rng\n"
+        "from resilient.state.small_state import rng\n"
         "states = encoding.decode(open(sys.argv[1], 'rb').read())\n"
         "rng.RandomState().write(rng.Generators(*states))\n"
         "print(random.random(), numpy.random.random(), float(torch.rand(())))\n"

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.state.copies.checkpoint_files import step_dir, steps_in
+from resilient.state.copies.checkpoint_reader import problem_of
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.manifest import Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part
-from resilient.state.places.checkpoint_files import step_dir, steps_in
-from resilient.state.places.checkpoint_reader import problem_of
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until

@@ -24,9 +24,9 @@ from resilient.devices.gate import Gate
 from resilient.devices.words import DeviceWords, Word
 from resilient.patches import around, patch
 from resilient.process.agent_client import AgentClient
-from resilient.state.keeping.live import LiveState
-from resilient.state.places.arena import Arena
-from resilient.state.small.record_writer import RecordWriter
+from resilient.state.committed_step.live import LiveState
+from resilient.state.copies.arena import Arena
+from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.verdict import Verdict
 from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note
 from tests.support.waiting import wait_at_gate

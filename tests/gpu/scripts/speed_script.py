@@ -23,9 +23,9 @@ from torch.utils.data import DataLoader
 import resilient
 from bench.transformer_model import Transformer
 from resilient.loop.votes import Votes
+from resilient.state.committed_step.live import FIRST_STEPS, LiveState
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.fingerprint import checksum
-from resilient.state.keeping.live import FIRST_STEPS, LiveState
-from resilient.state.places.memory_checkpoint import MemoryCheckpoints
 from resilient.torch_private.process_groups import backend_of
 
 parser = argparse.ArgumentParser()

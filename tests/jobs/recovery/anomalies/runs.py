@@ -6,8 +6,8 @@ from pathlib import Path
 
 import torch
 
-from resilient.state.places import checkpoint_reader
-from resilient.state.places.checkpoint_files import read_index, step_dir, steps_in
+from resilient.state.copies import checkpoint_reader
+from resilient.state.copies.checkpoint_files import read_index, step_dir, steps_in
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, final_state
 from tests.jobs.recovery.nodes import Nodes

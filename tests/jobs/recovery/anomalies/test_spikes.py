@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.state.places.checkpoint_files import step_dir, steps_in
+from resilient.state.copies.checkpoint_files import step_dir, steps_in
 from tests.jobs.recovery.anomalies.runs import SCRIPT, assert_as_plain_torch, run_job, run_on_nodes
 from tests.jobs.recovery.harness import Launch
 

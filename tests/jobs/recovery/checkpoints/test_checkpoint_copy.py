@@ -27,12 +27,12 @@ import fsspec
 import pytest
 import torch
 
-from resilient.state.places import checkpoint_reader, checkpoint_writer
-from resilient.state.places.checkpoint_files import DiskRequest
+from resilient.state.copies import checkpoint_reader, checkpoint_writer
+from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient_run.checkpoints.upload import INDEX, Storage
 from resilient_run.commands import tools
 from resilient_run.report.journal import find_journal, read_journal
-from tests.components.state.places.test_frozen import BASE_BYTES, Tuning, num_written
+from tests.components.state.copies.test_frozen import BASE_BYTES, Tuning, num_written
 from tests.components.state.writing import part_of
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate

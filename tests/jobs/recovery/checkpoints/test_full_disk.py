@@ -16,8 +16,8 @@ import pytest
 
 from resilient import stderr
 from resilient.protocol.model import Config
-from resilient.state.places.checkpoint_files import steps_in
-from resilient.state.places.checkpoint_reader import load_record
+from resilient.state.copies.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_reader import load_record
 from resilient_run.output.journal import JournalWriter
 from resilient_run.report.journal import read_journal
 from tests.jobs.launcher.harness import Launcher

@@ -10,7 +10,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from resilient.state.places.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_files import steps_in
 from tests.gpu import IS_EMULATED
 from tests.jobs.recovery.large.runs import FAULTS, MARKS, Case, first_steps, nightly, notes_in
 

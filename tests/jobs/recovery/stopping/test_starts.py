@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.places import checkpoint_reader
-from resilient.state.places.checkpoint_files import (
+from resilient.state.copies import checkpoint_reader
+from resilient.state.copies.checkpoint_files import (
     INDEX,
     record_name,
     step_dir,
     steps_in,
 )
-from resilient.state.places.part_files import header_bytes
+from resilient.state.copies.part_files import header_bytes
 from tests.jobs.recovery.harness import (
     Launch,
     Run,
@@ -293,7 +293,7 @@ def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbro
 
 SECTIONS_SCRIPT = """
 import os, signal, sys, torch, resilient
-from resilient.state.keeping.sections import SectionCommit
+from resilient.state.committed_step.sections import SectionCommit
 from tests.support.waiting import wait_at_gate
 
 def end_late(sections, end=SectionCommit.end, **options):

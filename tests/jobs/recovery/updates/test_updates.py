@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.places.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_files import steps_in
 from resilient_run.commands import tools
 from resilient_run.health.threads import in_thread
 from tests.jobs.launcher.harness import Run as Agent

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
-from resilient.state.small.rank_state import RankState
+from resilient.state.small_state.rank_state import RankState
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)

@@ -1,0 +1,161 @@
+"""The place of this process among the ranks, and the options under which it keeps its state."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from resilient.errors import CheckpointMissing
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.page import Page
+from resilient.state.copies.arena import Arena
+from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.gather import Combine, gather_words, maxima, reduce_words
+from resilient.state.manifest import Placement
+from resilient.state.moving.restore import RankOptions
+from resilient.state.verdict import Verdict
+
+
+def _nothing() -> None:
+    return None
+
+
+@dataclass(eq=False)
+class RankContext:
+    """The rank, the peers and the options of this process, for all parts of `Protected`.
+
+    Attributes:
+        page, note, memory_checkpoints, checkpoint_directory: see `Protected`.
+        verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
+        needs_first_weights: whether a set-up of any rank has needed the weights that DDP
+            broadcasts. It is None before the first call of `protect`.
+        local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
+        old_group: see `RankOptions`.
+        arena: the memory that outlives this process, or None if there is none.
+        group: returns the process group of all ranks, or None. It is a weak reference, because the
+            group must not outlive its generation.
+        node, rack: see `wire.Start`.
+        options: of each rank.
+        places: the node and the shard of each rank.
+        has_replicas: another rank has the shard of this one.
+        is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
+        probation_end: see `Probation.end_step`. It is 0 without a probation.
+        verdict: the newest verdict on which the values of this rank depend, or None if all is
+            confirmed. The loop sets it, and `Protected.settle` clears a good one.
+        settle: is `Steps.settle` while the loop runs. The parts call it before a step leaves them.
+    """
+
+    page: Page | None
+    note: Callable[[str], None]
+    memory_checkpoints: MemoryCheckpoints | None
+    checkpoint_directory: str | None
+    verify_every: int
+    needs_first_weights: bool | None = None
+    local_group: int | None = None
+    old_group: int | None = None
+    arena: Arena | None = None
+    # The current generation.
+    resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
+    rank: int = 0
+    world_size: int = 1
+    node: int = 0
+    rack: int = 0
+    group: Callable[[], Any] = _nothing
+    options: Sequence[RankOptions] = ()
+    places: Sequence[tuple[int, int]] = ()
+    has_replicas: bool = False
+    is_mostly_frozen: bool = False
+    probation_end: int = 0
+    verdict: Verdict | None = None
+    settle: Callable[[], None] = _nothing
+
+    def enter(self, resume_point: ResumePoint, rank: int, world_size: int, group: Any) -> None:
+        """Take a place in a new generation."""
+        self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
+        self.group = _nothing if group is None else weakref.ref(group)
+        self.probation_end = resume_point.probation.end_step if resume_point.probation else 0
+        self.verdict = None
+
+    def withholds(self, step: int) -> bool:
+        """Return whether nothing of this step may leave the process, because its code is on
+        probation. The job could otherwise not return to the state of the update."""
+        return step < self.probation_end
+
+    def release(self) -> None:
+        self.group = self.settle = _nothing
+
+    def own_options(self, copy_every: int | None, needs_first_weights: bool) -> RankOptions:
+        """Return the options of this process, for the other ranks."""
+        place, checkpoints = (self.node, self.rack), self.memory_checkpoints
+        intervals = 0, 0
+        if checkpoints is not None:
+            intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
+        needs_first_weights |= bool(self.needs_first_weights)
+        groups = self.local_group, self.old_group
+        return RankOptions(*place, *intervals, self.verify_every, needs_first_weights, *groups)
+
+    def agree(self, options: Sequence[RankOptions]) -> None:
+        """Take the options of all ranks, whose nodes may have been started with different ones."""
+        self.options = options
+        self.needs_first_weights = any(its.needs_first_weights for its in options)
+        self.verify_every = max(its.verify_every for its in options)
+
+    def divide(self, placement: Placement, shards: Sequence[int]) -> None:
+        """Note the shard of each rank."""
+        self.places = [(its.node, shard) for its, shard in zip(self.options, shards, strict=True)]
+        self.has_replicas = shards.count(placement.shard) > 1
+
+    def peers(self) -> Any:
+        """Return the process group of all ranks, or None if this rank is alone."""
+        return self.group() if self.world_size > 1 else None
+
+    def all_gather(self, words: list[int]) -> list[list[int]]:
+        """Return the numbers of every rank, in the order of the ranks. Collective."""
+        group = self.peers()
+        return [words] if group is None else gather_words(words, group)
+
+    def reduce(self, words: Sequence[int], combine: Combine = maxima) -> Sequence[int]:
+        """Return the combination of the numbers of all ranks; see `reduce_words`. Collective."""
+        group = self.peers()
+        return words if group is None else reduce_words(words, combine, group)
+
+    def directory(self) -> str:
+        """Return the checkpoint directory, or raise `CheckpointMissing` if there is none."""
+        if self.checkpoint_directory is None:
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
+        return self.checkpoint_directory
+
+    def wait_for_copies(self) -> None:
+        """Wait for copies that are still being made, because the state is about to change."""
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.wait_for_copies()
+
+    @property
+    def trains_in_arena(self) -> bool:
+        """Whether the agent holds the memory of the tensors.
+
+        A replica has each step that an arena could save. With DiLoCo, the tensors never have a
+        committed step. With `--verify-every`, memory is under suspicion, and must not pass to a
+        replacement. Frozen weights would be copied in each fork, although a memory checkpoint does
+        not need them.
+        """
+        is_unfit = self.local_group is not None or self.verify_every or self.is_mostly_frozen
+        return self.arena is not None and not (self.has_replicas or is_unfit)
+
+    def unseal(self) -> None:
+        """Note that the arena no longer has a committed step."""
+        if self.arena is not None:
+            self.arena.unseal()
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait for the checkpoints that the writer process of this node is writing."""
+        if self.memory_checkpoints is not None:
+            self.memory_checkpoints.wait_for_writer(timeout_s)
+
+    def progress(self) -> None:
+        """Tell the agent that this rank still makes progress."""
+        if self.page is not None:
+            self.page.progress()

@@ -1,0 +1,250 @@
+"""Lets the ranks agree on each memory checkpoint, and gives it the committed step.
+
+copies/memory_checkpoint.py has the slots, the interval, and the thread that copies.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from resilient.protocol.model import ResumePoint
+from resilient.protocol.page import Page
+from resilient.state.committed import CommittedState
+from resilient.state.committed_step.context import RankContext
+from resilient.state.committed_step.live import FIRST_STEPS, LiveState
+from resilient.state.committed_step.poison import CopyCheck, PoisonCheck
+from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, Readiness
+from resilient.state.copies.part_files import estimate_bytes
+from resilient.state.gather import gather
+
+_POLL_S = 0.002  # while the ranks wait for a memory checkpoint
+
+
+class MemorySaver:
+    """Writes committed steps to the memory of the node."""
+
+    def __init__(self, context: RankContext, live: LiveState, poison: PoisonCheck) -> None:
+        self._context = context
+        self._live = live
+        self._poison = poison
+        self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
+        self._agreed_step = -1  # the same without the copies for the disk
+        self._has_named_section = False
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the ranks make memory checkpoints now."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_on
+
+    def is_due(self, step: int) -> bool:
+        """Return whether `checkpoint` may copy this step. The answer is the same on all ranks."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_due(step)
+
+    def has_begun(self, step: int) -> bool:
+        """Return whether the newest memory checkpoint is of this step."""
+        return self._pinned_step == step
+
+    def stop(self) -> None:
+        """Stop making copies, because the tensors are about to be overwritten."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.stop()
+
+    def enter(self, generation: int, step: int, predecessor: Page | None) -> None:
+        """Prepare the memory checkpoints from this step on, after `RankContext.divide`.
+
+        They are on only if every rank has them.
+        """
+        context = self._context
+        if (checkpoints := context.memory_checkpoints) is None:
+            return
+        options, rank, places = context.options, context.rank, context.places
+        every = _common_interval([its.checkpoint_every for its in options])
+        copy_every = _common_interval([its.copy_every for its in options])
+        racks = [its.rack for its in options]
+        checkpoints.setbacks = context.resume_point.setbacks
+        if context.verify_every and every:
+            # With an interval of 1, each call of `checkpoint` makes a checkpoint.
+            checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
+        else:
+            checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
+        self._pinned_step = self._agreed_step = -1
+        if predecessor is not None and context.page is not None:
+            for other in checkpoints.steps():
+                if record := predecessor.kept(other):
+                    context.page.pin(other, record)
+
+    def begin(self, needed: ResumePoint | None, *, may_be_older: bool) -> None:
+        """Make a memory checkpoint now if a single fault would lose a shard. Collective.
+
+        Args:
+            needed, may_be_older: see `MemoryCheckpoints.keep_best`.
+        """
+        checkpoints, group = self._context.memory_checkpoints, self._context.group()
+        if self._live.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
+            of_all, sharding_id = partial(gather, group=group), self._live.placement.sharding_id
+            checkpoints.keep_best(of_all, needed, sharding_id, may_be_older=may_be_older)
+            self.checkpoint()
+
+    def _to_copy(self) -> CommittedState | None:
+        """Return the committed state, if it may become a checkpoint."""
+        committed = self._live.committed
+        return None if committed is None or self._context.withholds(committed.step) else committed
+
+    def note_commit(self) -> None:
+        """Measure the step that was just committed. This waits for no device and for no rank."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is not None and committed is not None:
+            checkpoints.note_step(committed.step)
+
+    def keep_budget(self) -> None:
+        """Give up the memory checkpoints for which the node has no room any more."""
+        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
+        if checkpoints is not None and committed is not None:
+            checkpoints.keep_budget(committed.step)
+
+    def checkpoint(self) -> None:
+        """Write the committed step to the memory of the node, if it is time. Collective."""
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
+        if checkpoints is None or committed is None:
+            return
+        while checkpoints.is_due(committed.step):
+            if not self._agree_on_checkpoint(checkpoints, committed) and checkpoints.is_due(
+                committed.step
+            ):
+                self._context.progress()
+                time.sleep(_POLL_S)
+
+    def checkpoint_if_ready(self) -> None:
+        """Write the committed step to the memory of the node, if it is possible now. Collective."""
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
+        if checkpoints is None or committed is None:
+            return
+        for _ in range(2):  # the first agreement in a generation only finds the memory
+            if checkpoints.is_on and self._pinned_step != committed.step:
+                self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
+
+    def checkpoint_now(self) -> None:
+        """Write the committed step to the memory of the node, even if the training must wait for
+        the memory or for the copy before. Collective. With `--verify-every`, it must be due."""
+        checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
+        while checkpoints and committed and self.is_on and self._agreed_step != committed.step:
+            if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
+                self._context.progress()
+                time.sleep(_POLL_S)
+
+    def keep_for_update(self) -> bool:
+        """Make the committed step a memory checkpoint, and wait until the next nodes have it.
+        Return whether each node has all of its shards. Collective."""
+        context, live, checkpoints = self._context, self._live, self._context.memory_checkpoints
+        groups = {(options.node, options.local_group) for options in context.options}
+        if len(groups) > len(dict(groups)):
+            return False  # a checkpoint has the optimizer of only one group of DiLoCo on each node
+        self.checkpoint_now()
+        if checkpoints is None or live.committed is None or not self.is_on:
+            return False
+        while any(context.reduce([checkpoints.is_sending()])):
+            context.progress()
+            time.sleep(_POLL_S)
+        is_here = live.label_of(live.committed.snapshot, "memory") in checkpoints.labels()
+        return not any(context.reduce([not is_here]))
+
+    def _agree_on_checkpoint(
+        self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
+    ) -> bool:
+        """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
+        words = checkpoints.report(committed.step, estimate_bytes(committed.snapshot))
+        of_all = Readiness(*self._context.reduce(words, Readiness.combine))
+        begins = checkpoints.agree(committed.step, of_all, is_extra=is_extra)
+        # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
+        # another step could displace the copy of that step.
+        if begins and committed.step % (self._context.verify_every or 1) == 0:
+            self._agreed_step = committed.step
+            gate = None
+            if self._live.is_provisional and checkpoints.can_write:
+                # The device still works, so queuing a kernel for each tensor costs nothing now.
+                gate = self._poison.of_copy(self._live.part_of(committed.snapshot))
+            self._context.settle()  # a wait for the device takes processor time, but is no cost
+            began_s = time.thread_time()
+            self.copy(committed.step, gate=gate)
+            checkpoints.training_thread_s = time.thread_time() - began_s
+        return begins
+
+    def copy(
+        self, step: int, request: DiskRequest | None = None, *, gate: CopyCheck | None = None
+    ) -> bool:
+        """Write a step to the memory of the node. All ranks call this at the same step.
+
+        Only one rank of each node writes a shard. Every rank keeps its own small state.
+
+        Args:
+            request: have the writer process write the copy to disk.
+            gate: the scan of this step, if it has begun already.
+
+        Returns:
+            Whether this rank has begun a copy.
+        """
+        live = self._live
+        checkpoints = self._context.memory_checkpoints
+        if checkpoints is None:
+            return False
+        is_sharded = live.placement.num_shards > 1
+        if is_sharded and request is None:
+            self._pinned_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
+        is_new = self.pin(step)
+        is_wanted = request or (is_new and checkpoints.can_write)
+        if not is_wanted or live.committed is None or not live.has_step(step):
+            return False
+        # A rank pins only one record for each step, and the first copy of the shards needs it. So a
+        # copy after a section would lack the small state of the replicas.
+        is_kept = is_new or not is_sharded
+        label = live.label_of(live.snapshot(step), "memory")
+        part = live.part_to_store(step)
+        gate = gate or self._poison.of_copy(part)
+        watch = live.committed.watch
+        has_begun = checkpoints.begin(label, part, request, watch=watch, is_kept=is_kept, gate=gate)
+        self._wait_if_written_early(step)
+        return has_begun
+
+    def pin(self, step: int) -> bool:
+        """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""
+        self._context.settle()  # each copy begins here
+        checkpoints = self._context.memory_checkpoints
+        if checkpoints is None or self._pinned_step == step:
+            return False
+        self._pinned_step = step
+        self._live.rank_state.pin(step, checkpoints.steps())
+        return True
+
+    def _wait_if_written_early(self, step: int) -> None:
+        """Wait for the copies if the script may change parameters before its optimizer step."""
+        if self._live.known_writes.early or self._context.resume_point.step + FIRST_STEPS > step:
+            self._context.wait_for_copies()
+
+    def copy_section(self, step: int, has_changed: Callable[[], bool]) -> None:
+        """Write the step again, if a section has followed it and it is in a memory checkpoint.
+
+        Shards are not written again. A fault could leave some of them with the changes of the
+        section, and others without. So the user is told once if a section has changed the state.
+        """
+        if self._pinned_step != step:
+            return
+        if self._live.placement.num_shards == 1:
+            self._pinned_step = -1
+            self.copy(step)
+        elif self._context.rank == 0 and not self._has_named_section and has_changed():
+            self._has_named_section = True
+            self._context.note(
+                f"a section has changed the state after the memory checkpoint of step {step}. If a "
+                "fault returns there, this change is missing: put the section directly after "
+                "optimizer.step(), before job.commit()"
+            )
+
+
+def _common_interval(intervals: Sequence[int]) -> int:
+    """Return the longest of the intervals that the ranks want, or 0 if a rank wants none."""
+    return 0 if 0 in intervals else max(intervals)

@@ -1,0 +1,121 @@
+"""Keeps a poisoned state out of all checkpoints.
+
+A state is *poisoned* if a parameter or a tensor of an optimizer has a NaN, or an infinity if it
+had none at the start. Buffers and small values do not count. They often have such values on
+purpose, as masks, observers and best losses do. A batch that the script skips also writes to them.
+
+**Each copy is scanned before it counts as a checkpoint,** in memory or on disk. The next node and
+the bucket get only such copies. So a healthy step pays nothing, and only the state with which the
+ranks train can be poisoned. loop/anomalies.py tells what the job does then.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+from resilient.protocol.anomalies import Poison
+from resilient.protocol.model import ResumeKind
+from resilient.state.committed_step.context import RankContext
+from resilient.state.committed_step.live import LiveState
+from resilient.state.encoding import decode, encode
+from resilient.state.finite import NAN, Scan
+from resilient.state.gather import gather_distinct
+from resilient.state.objects.protectable import Replicated
+from resilient.state.parts import Part
+from resilient.state.snapshot import StateSnapshot, Tensors
+
+
+class PoisonCheck(Replicated):
+    """Tells poison from the values that were there from the start. This is a protected object.
+
+    Attributes:
+        is_on: False: no state counts as poisoned.
+        accepted: the names of the tensors that had infinities from the start.
+        at_start: a NaN in the state with which this start of the job begins.
+        refused: what has kept a copy of this generation from becoming a checkpoint. The thread
+            that makes the copy sets it.
+    """
+
+    NAME = "job.infinities"
+
+    def __init__(self, context: RankContext, live: LiveState, *, is_on: bool) -> None:
+        self._context, self._live, self.is_on = context, live, is_on
+        self.accepted: set[str] = set()
+        self.refused: Poison | None = None
+        self.at_start: Poison | None = None
+
+    def begin(self) -> None:
+        """Accept the restored infinities, if this start has made no step yet. Collective."""
+        point, committed = self._context.resume_point, self._live.committed
+        self.refused = self.at_start = None
+        is_initial = not point.step or point.kind is ResumeKind.INITIAL
+        if self.is_on and committed is not None and (point.is_start or is_initial):
+            self.accepted.update(grades := Scan(committed.tensors()).grades())
+            self.at_start = _first(point.step, grades, self.accepted)
+            self.share()
+            committed.snapshot.metadata.objects[self.NAME] = self.state_dict()
+
+    def share(self) -> None:
+        """Accept what any rank has accepted, because its shard may come to this one. Collective."""
+        if self.is_on and (group := self._context.peers()) is not None:
+            for data in set(gather_distinct([encode(sorted(self.accepted))], group)[0]):
+                self.accepted.update(decode(data, list[str]))
+
+    def in_objects(self, step: int) -> Poison | None:
+        """Return the poison that the protected objects have now. This waits for the device."""
+        registry, committed = self._live.registry, self._live.committed
+        if not self.is_on or registry is None or committed is None:
+            return None
+        now = registry.read_tensors()
+        grades = Scan(_trained_in(now)).grades()
+        if not committed.step:  # the state of an optimizer has its start in the first step
+            self.accepted |= grades.keys() - committed.tensors().keys()
+        return _first(step, grades, self.accepted)
+
+    def in_committed(self) -> Poison | None:
+        """Return the poison in the committed step, unless that is lost. This waits, too."""
+        committed = self._live.committed
+        if not self.is_on or committed is None or committed.is_dirty:
+            return None
+        grades = Scan(_trained_in(committed.snapshot)).grades()
+        poison = _first(committed.step, grades, self.accepted)
+        return poison if poison and committed.look() else None
+
+    def of_copy(self, part: Part) -> CopyCheck:
+        """Begin to scan a part that is to become a checkpoint. This does not wait for a device."""
+        return CopyCheck(self, part if self.is_on else part._replace(tensors={}))
+
+    def state_dict(self) -> dict[str, Any]:
+        return dict.fromkeys(sorted(self.accepted), True)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.accepted.update(state)
+
+
+class CopyCheck(Scan):
+    """The scan of a part. It needs nothing else, because a process without a rank may write it."""
+
+    def __init__(self, check: PoisonCheck, part: Part) -> None:
+        snapshot = part.snapshot()
+        super().__init__(_trained_in(snapshot))
+        self._check, self._step = check, snapshot.step
+        self._accepted: Any = part.metadata.objects.get(check.NAME, {})
+
+    def poison(self) -> Poison | None:
+        """Wait for the scan, and return why the part must not become a checkpoint, or None."""
+        poison = _first(self._step, self.grades(), self._accepted)
+        self._check.refused = self._check.refused or poison
+        return poison
+
+
+def _trained_in(snapshot: StateSnapshot) -> Tensors:
+    """Return the tensors to scan. An attribute of an optimizer may be uninitialised memory."""
+    entries, states = snapshot.entries, snapshot.states.items()
+    kept = {k: tensor for k, tensor in states if k not in entries or not entries[k].is_attribute}
+    return snapshot.parameters | kept
+
+
+def _first(step: int, grades: Mapping[str, int], accepted: Container[str]) -> Poison | None:
+    worse = (name for name, grade in grades.items() if grade == NAN or name not in accepted)
+    return next((Poison(step, name) for name in worse), None)

@@ -1,0 +1,277 @@
+"""Finds out whether the ranks have the same state, so that each of them can replace another one.
+
+If they do not, the state of each rank becomes a shard; see rank_shards.py.
+
+The ranks compare their tensors only from time to time, and a script may let them differ in any
+step. So each commit puts a *digest* of these tensors into the record of its rank, which outlives
+the process. The ranks compare their digests before they make a checkpoint, and after each restore.
+If a restore finds different ones, the state of some rank is lost. The job then returns to its
+memory checkpoint, and compares the digests in each step that it repeats.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.committed_step.context import RankContext
+from resilient.state.committed_step.disk import DiskSaver
+from resilient.state.committed_step.live import FIRST_STEPS, LiveState
+from resilient.state.committed_step.memory import MemorySaver
+from resilient.state.encoding import decode, encode
+from resilient.state.fingerprint import digest_of, with_checksums
+from resilient.state.gather import gather, gather_words
+from resilient.state.manifest import StateDivision
+from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving.restore import Restoration
+from resilient.state.moving.sharding import divide
+from resilient.state.objects.plain import MAX_SMALL_BYTES
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.owners import object_of
+from resilient.state.small_state.record import StateDigest
+from resilient.state.snapshot import StateSnapshot
+
+
+class _DigestReport(NamedTuple):
+    """The report that a rank sends to the other ranks after a restore.
+
+    Attributes:
+        is_live: its state has not come from a checkpoint.
+        digests: see `RankState.restored_digests`.
+    """
+
+    suspect_step: int
+    is_live: bool
+    shard: int
+    digests: list[tuple[StateDigest, ...]]
+
+
+class Replicas:
+    """The comparisons between the ranks.
+
+    Attributes:
+        must_compare: the tensors of the ranks may begin to differ in this step, so the ranks
+            compare them before its commit.
+        suspect_step: the ranks have begun to differ in some step up to this one.
+    """
+
+    def __init__(
+        self, context: RankContext, live: LiveState, memory: MemorySaver, disk: DiskSaver
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._memory = memory
+        self._disk = disk
+        self.must_compare = False
+        self.suspect_step = 0
+        self._unused: rank_shards.UnusedStates | None = None
+        self._has_named_large = False
+        self._said: set[str] = set()
+
+    def release(self) -> None:
+        self._unused, self.must_compare = None, False
+
+    def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
+        """Compare the ranks in the next step if the restored one had no replicas that could
+        differ."""
+        is_whole = not self._live.placement.sharding_id
+        self.must_compare = (
+            restoration.had_no_replicas and self._context.world_size > 1 and is_whole
+        )
+        if self.must_compare or self._live.placement.was_resized:
+            self._unused = rank_shards.UnusedStates(registry)
+
+    def check_restored(self, restoration: Restoration) -> None:
+        """Find out whether the ranks that this restore takes for replicas were equal. Collective.
+
+        Raises:
+            CheckpointMissing: they were not, and the next generation begins at a checkpoint.
+        """
+        context, live, point = self._context, self._live, self._context.resume_point
+        if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
+            return
+        is_restored = point.step > 0 and point.kind is not ResumeKind.INITIAL
+        own = live.rank_state.restored_digests() if is_restored else []
+        is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
+        data = encode(_DigestReport(self.suspect_step, is_live, live.placement.shard, own))
+        reports = [decode(other, _DigestReport) for other in set(gather(data, group))]
+        self.suspect_step = max(report.suspect_step for report in reports)
+        by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
+        for report in reports:
+            by_shard.setdefault(report.shard, []).extend(report.digests)
+        if not any(map(_differ, by_shard.values())):
+            return
+        text = f"the replicas have begun to differ shortly before step {point.step}"
+        can_return = self._memory.is_on and not live.placement.sharding_id
+        can_return &= all(report.is_live for report in reports)
+        if can_return and self.suspect_step < point.step:
+            self.suspect_step, live.committed.is_dirty = point.step, True
+            raise CheckpointMissing(f"{text}, so the job returns to a checkpoint", step=point.step)
+        self.suspect_step = max(self.suspect_step, point.step + 1)
+        if context.rank == 0:
+            context.note(
+                f"{text}. A rank that was replaced now has the parameters, the optimizer state and "
+                "the large values of another one, so the job may end with other bits"
+            )
+
+    def digests_differ(self) -> bool:
+        """Return whether the committed step differs between ranks that could become shards.
+        Collective, if they could."""
+        live = self._live
+        if live.placement.sharding_id or not live.takes_digests:
+            return False
+        self._context.settle()
+        own = live.rank_state.digests[-1].value if live.rank_state.digests else 0
+        highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
+        return highest > ~inverted_lowest
+
+    def drop_unused(self) -> None:
+        """Free the optimizer state that only other ranks need; see `UnusedStates`."""
+        if self._unused is not None and self._live.placement.sharding_id:
+            self._unused.drop()
+
+    def check_mesh(self, snapshot: StateSnapshot) -> None:
+        """Raise a `ConfigError` if the state that was just committed cannot follow a mesh."""
+        live = self._live
+        registry, placement = live.registry, live.placement
+        if registry is None or not placement.has_mesh:
+            return
+        # The large values of an owner are in its shard, unless a replica could replace it.
+        own = () if self._context.has_replicas else placement.owners
+        others = snapshot.others.items()
+        shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
+        if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
+            self._say(shard_checks.check_states(registry))
+
+    def name_left_out(self) -> None:
+        """Say which state of the optimizers is not restored."""
+        if (registry := self._live.registry) is not None:
+            self._say(registry.take_lines())
+
+    def _say(self, lines: list[str]) -> None:
+        """Say each line once. The other ranks run the same script."""
+        for line in lines if self._context.rank == 0 else ():
+            if line not in self._said:
+                self._said.add(line)
+                self._context.note(line)
+
+    def compare_owners(self) -> None:
+        """Make the state of each rank a shard now, if the restore has given an owner large state
+        that no other rank could give. Collective."""
+        live = self._live
+        is_initial = self._context.resume_point.kind is ResumeKind.INITIAL
+        if is_initial or live.placement.sharding_id or not live.placement.owners:
+            return
+        must_compare = self.must_compare
+        self.must_compare, unused = False, self._unused
+        self.compare_tensors(has_ddp=True)
+        self.compare_ranks()
+        if not live.placement.sharding_id:
+            self.must_compare, self._unused = must_compare, unused
+
+    def compare_ranks(self) -> None:
+        """Compare the values of all ranks, and share their known writes. Collective."""
+        for key in self._live.rank_state.compare(self._context.peers()):
+            self._keep_apart(key)
+        known, registry = self._live.known_writes, self._live.registry
+        declared = sorted(registry.declared.items()) if registry else []
+        digest = digest_of(encode([with_checksums(its.state_dict(), k) for k, its in declared]))
+        for *words, other in self._context.all_gather([*known.state_dict().values(), digest]):
+            known.learn(*words)
+            if other != digest and declared:
+                raise ConfigError(
+                    f"{' or '.join(f'{name}.state_dict()' for name, _ in declared)} differs "
+                    "between the ranks: protect a Protectable on all ranks, and keep the values of "
+                    "one rank in a resilient.State"
+                )
+        if registry is not None and declared and self._live.placement.has_mesh:
+            shard_checks.check_declared(registry, self._context.peers())
+
+    def _keep_apart(self, key: str) -> None:
+        """Give each rank a shard, because a large value differs between the ranks. Collective."""
+        context, live = self._context, self._live
+        placement, registry = live.placement, live.registry
+        if registry is None or live.committed is None or placement.num_shards == context.world_size:
+            return
+        if not (placement.is_cut or live.keeps_copy or context.verify_every):
+            self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
+        elif object_of(key) in registry.of_some:
+            if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
+                raise _unshardable(object_of(key))
+        elif context.rank == 0 and not self._has_named_large:
+            # This is no error: a device may be faulty, or only different shards may differ.
+            self._has_named_large = True
+            context.note(
+                f"{key.partition(' #')[0]} differs between the ranks, and is larger than "
+                f"{MAX_SMALL_BYTES >> 20} MiB. In this job, a rank that is replaced would get that "
+                "of a replica. Make it equal on all replicas, or smaller"
+            )
+
+    def compare_tensors(self, *, has_ddp: bool) -> None:
+        """Compare the tensors of all replicas, and make them shards if they differ. Collective.
+
+        Args:
+            has_ddp: the script has a DDP module.
+
+        Raises:
+            ConfigError: the script has forgotten DDP.
+        """
+        live = self._live
+        registry, committed, group = live.registry, live.committed, self._context.peers()
+        is_first, self.must_compare = self.must_compare, False
+        if live.placement.sharding_id or registry is None or committed is None or group is None:
+            return
+        if live.keeps_copy:
+            if names := registry.of_some.intersection(map(object_of, registry.parameters)):
+                raise _unshardable(min(names))
+            return
+        if committed.step and self._context.verify_every:
+            return  # a difference is then a fault of the hardware, which the verifier finds
+        unused, self._unused = self._unused, None
+        is_first, is_start = is_first or committed.step == 0, live.has_step(0)
+        line = rank_shards.find_difference(
+            registry, group, unused, is_first=is_first, is_start=is_start, has_ddp=has_ddp
+        )
+        if line:
+            self._become_shards(line, unused)
+
+    def _become_shards(self, line: str, unused: rank_shards.UnusedStates | None) -> None:
+        """Make the state of each rank a shard, and say so with this line. Collective."""
+        context, live = self._context, self._live
+        assert live.committed is not None
+        size, step, group = context.world_size, live.committed.step, context.peers()
+        self._unused = unused or self._unused
+        placement = divide(live.placement, StateDivision.BY_RANK, range(size), context.rank)
+        placement = msgspec.structs.replace(placement, was_resized=self._unused is not None)
+        if (checkpoints := context.memory_checkpoints) and not context.withholds(step):
+            checkpoints.erase_unsharded()  # they would give all ranks the state of one
+        live.placement = placement
+        context.divide(placement, range(size))
+        self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
+        # If the step in progress has overwritten the committed one, the copies begin after it.
+        (first,) = max(gather_words([step if live.has_step(step) else step + 1], group))
+        self._memory.enter(placement.generation, first, None)
+        if context.rank == 0:
+            context.note(line)
+        self._memory.checkpoint()
+
+
+def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
+    """Return whether the newest digest of a record differs from that of its version in another.
+
+    A rank that is behind has only the digest of the version before.
+    """
+    found = [{digest[:2]: digest.value for digest in record} for record in records if record]
+    newest = {max(digests) for digests in found}
+    return any(len({d[version] for d in found if version in d}) > 1 for version in newest)
+
+
+def _unshardable(name: str) -> ConfigError:
+    return ConfigError(
+        f"only some ranks have {name}, whose tensors could not be restored with diloco= or "
+        "--verify-every: keep and update it on all ranks"
+    )

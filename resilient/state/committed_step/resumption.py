@@ -1,0 +1,238 @@
+"""Loads the resume point into the objects of a new generation.
+
+This module finds what this rank has of the resume point, in memory or on disk. moving/restore.py
+then moves the state to the ranks that need it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Set
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from resilient.errors import CheckpointError, ConfigError
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.page import Page
+from resilient.state.committed_step.changes import ScriptChanges
+from resilient.state.committed_step.context import RankContext
+from resilient.state.committed_step.live import LiveState
+from resilient.state.committed_step.memory import MemorySaver
+from resilient.state.committed_step.sources import LoadedParts, Sources, StateSource, copies_in
+from resilient.state.copies import checkpoint_reader
+from resilient.state.manifest import Placement, StateDivision
+from resilient.state.moving.reshard import first_names
+from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
+from resilient.state.moving.transfer import Link
+from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.objects.shard import wrongly_derived
+from resilient.state.owners import Owners, find_owners
+from resilient.state.parts import Part
+from resilient.state.small_state.record import num_sections_in, record_of
+from resilient.state.snapshot import StateSnapshot
+
+
+class Resumption:
+    """The first half of `Protected.protect`. Its methods are collectives.
+
+    Attributes:
+        loaded: the step and the number of sections of the checkpoint that was loaded from disk.
+        needed: see `MemoryCheckpoints.keep_best`.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        live: LiveState,
+        changes: ScriptChanges,
+        memory: MemorySaver,
+        sources: Sources,
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._changes = changes
+        self._memory = memory
+        self._sources = sources
+        self.loaded = 0, 0
+        self.needed: ResumePoint | None = None
+
+    def load(
+        self,
+        registry: ProtectedObjects,
+        place: Placement,
+        options: RankOptions,
+        predecessor: Page | None,
+        confirm: Callable[[], None],
+    ) -> tuple[ProtectedObjects, Restoration]:
+        """Give the objects the state of the resume point; see `Protected.protect`.
+
+        Args:
+            place: a placement with only the new mesh and the new generation.
+
+        Returns:
+            A registry that also knows the owners of the objects, and the completed restore.
+        """
+        context, rank_state = self._context, self._live.rank_state
+        point, group = context.resume_point, context.group()
+        self.loaded = 0, 0
+        self._changes.clear()
+        link = Link(None) if group is None else Link.of(group)
+        link = link._replace(confirm=confirm, progress=context.progress)
+        is_initial, on_disk = point.kind is ResumeKind.INITIAL, self._placement_on_disk()
+        if on_disk and on_disk.division is StateDivision.FIXED and not registry.shards:
+            raise ConfigError(OTHER_DIVISION)
+        old_id = None if is_initial else (on_disk or point).sharding_id
+        if point.kind is not ResumeKind.MEMORY:
+            self._sources.give_up()
+            self._sweep()  # before the state is read
+        if is_initial:  # other ranks have step 0 after the next collective
+            rank_state.begin(point.step)
+        registry, owners = self._find_owners(registry, on_disk)
+        place = msgspec.structs.replace(place, owners=owners)
+        restoration = Restoration(registry, place, old_id, context.rank, group, link)
+        holdings = self._sources.holdings(point)
+        if on_disk is not None:
+            shards = restoration.shards_to_read(on_disk.num_shards)
+            holdings.copies = copies_in(self._read(shards))
+        if point.may_lack_objects:
+            holdings.copies |= {
+                label: partial(self._fit, registry, read)
+                for label, read in holdings.copies.items()
+                if not label.is_live
+            }
+        holdings.record = None if is_initial else self._find_record(predecessor)
+        restoration.describe(options, holdings)
+        self._sweep()
+        context.agree(restoration.options)
+        context.divide(restoration.placement, restoration.shards)
+        if (checkpoints := context.memory_checkpoints) is not None:
+            checkpoints.erase_after(point.version)
+        self._memory.enter(place.generation, point.step, predecessor)
+        rank_state.begin_sending(point.step, predecessor)
+        if is_initial:
+            restoration.begin()
+        else:
+            self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
+        self.needed = point if restoration.reads_memory else None
+        self._sources.give_up()
+        return registry, restoration
+
+    def _sweep(self) -> None:
+        if (arena := self._context.arena) is not None:
+            arena.sweep(lambda label: label.version == self._context.resume_point.version)
+
+    def settle(self, resume_point: ResumePoint) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective."""
+        live = self._live
+        if resume_point.kind is ResumeKind.INITIAL:
+            live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
+        else:
+            snapshot = live.snapshot(resume_point.step)
+            record = live.rank_state.settle(self._context.peers())
+            snapshot.metadata = msgspec.structs.replace(snapshot.metadata, record=record)
+
+    def _find_owners(
+        self, registry: ProtectedObjects, on_disk: Placement | None
+    ) -> tuple[ProtectedObjects, Owners]:
+        """Return a registry that knows which objects only some ranks have, and these ranks.
+        Collective.
+
+        On a mesh, the layouts say which ranks have a module, and its optimizer follows it.
+        """
+        objects, is_sharded = registry.objects, registry.is_sharded
+        names = registry.of_rank if is_sharded or registry.shards else objects
+        owners = find_owners(names, self._context.peers())
+        if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
+            registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
+        # The restore adds the names of the old state.
+        self._live.rank_state.of_some = registry.of_some
+        return registry, owners
+
+    def _restore(
+        self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
+    ) -> StateSnapshot:
+        """Give the objects the state of the resume point, and return this state. Collective."""
+        context, live = self._context, self._live
+        point, record, others = context.resume_point, holdings.record, []
+        snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
+        num_sections = num_sections_in(snapshot.metadata)
+        if point.kind is ResumeKind.MEMORY:
+            record = self._find_record(predecessor, num_sections)
+            others = live.rank_state.offer(point.step, predecessor)
+        else:
+            self.loaded = point.step, num_sections
+            if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
+                data = checkpoint_reader.load_record(context.directory(), point.step, old)
+                others = [data] if data else []
+        if point.may_lack_objects:
+            new_fields = live.rank_state.find_new_fields(snapshot)
+            self._changes.note([f"{name} is new" for name in new_fields])
+            self._changes.note(restoration.changed_owners(snapshot))
+        restoration.restore_rank(live.rank_state, snapshot, record, others)
+        return snapshot
+
+    def _complete(
+        self, registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
+    ) -> None:
+        """Compute what follows from the restored state, and name what may be wrong. Collective."""
+        for shard in registry.shards.values():
+            shard.restored()
+            confirm()
+        if paths := wrongly_derived(registry.objects, snapshot.others):
+            self._context.note(
+                f"rank {self._context.rank}: {first_names(paths)} lacks a change of the script, "
+                "because its framework has gathered it again from the shares of all ranks. Make "
+                "such a change on all ranks, and in the way that the framework provides"
+            )
+        self._name_computed(registry, snapshot)
+
+    def _name_computed(self, registry: ProtectedObjects, snapshot: StateSnapshot) -> None:
+        """Name the values that an optimizer may have computed from another number of ranks."""
+        context, num_old = self._context, math.prod(record_of(snapshot.metadata.record).layout)
+        if context.rank or not snapshot.step or num_old == context.world_size:
+            return
+        if paths := [path for entry in registry.optimizers for path in entry.computed_values()]:
+            context.note(
+                f"these values are as an optimizer has computed them on {num_old} ranks: "
+                f"{first_names(paths)}. If one of them depends on the number of ranks, compute it "
+                "in each step, or keep it in a number that the constructor assigns"
+            )
+
+    def _placement_on_disk(self) -> Placement | None:
+        """Return the placement of the resume point, if this is a checkpoint on disk."""
+        context = self._context
+        if context.resume_point.kind is not ResumeKind.DISK:
+            return None
+        manifest = checkpoint_reader.load_manifest(context.directory(), context.resume_point.step)
+        return manifest.placement
+
+    def _read(self, shards: Set[int]) -> StateSource:
+        """Read these shards of the resume point from disk."""
+        context = self._context
+        read = partial(checkpoint_reader.load, context.directory(), context.resume_point.step)
+        return LoadedParts("disk", [read(shard, context.progress) for shard in sorted(shards)])
+
+    def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
+        """Return a part of another script with the objects that this script protects."""
+        part, changes = registry.fit_objects(read())
+        self._changes.note(changes)
+        return part
+
+    def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.
+
+        The record on disk is also needed if a fault has interrupted this rank while it loaded the
+        checkpoint. The other ranks then send it the state, but they do not have its record.
+        """
+        context = self._context
+        step, directory, data = context.resume_point.step, context.checkpoint_directory, None
+        if context.resume_point.kind is ResumeKind.MEMORY:
+            data = self._live.rank_state.find(step, predecessor, num_sections)
+        if context.resume_point.kind is ResumeKind.DISK:
+            data = checkpoint_reader.load_record(context.directory(), step, context.rank)
+        elif data is None and directory is not None:
+            with suppress(CheckpointError):
+                data = checkpoint_reader.load_record(directory, step, context.rank)
+        return data

@@ -1,0 +1,264 @@
+"""Finds the checkpoint from which a job continues, and reads the state from it.
+
+A checkpoint is read once. To find it, a worker only lists the directory. Each rank then reads the
+files that it needs, and compares their checksums while it does so. If one of them is damaged, the
+error names the checkpoint, and the leader chooses the one before.
+
+No file of a checkpoint is a pickle, because a pickle can run any code; see part_files.py.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import io
+import os
+import zlib
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient.protocol.startup import CheckpointOptions
+from resilient.state.copies.checkpoint_files import (
+    FileIndex,
+    check_files,
+    compare,
+    manifest_name,
+    metadata_name,
+    open_regular,
+    read_checked,
+    read_index,
+    reading,
+    record_name,
+    step_dir,
+    steps_in,
+)
+from resilient.state.copies.part_files import boxes_by_file, decode_manifest, header_bytes, unwrap
+from resilient.state.encoding import Node, decode
+from resilient.state.manifest import Manifest, Metadata
+from resilient.state.parts import Part
+from resilient.state.snapshot import Tensors
+
+# ---------------------------------------------------------------- finding
+
+
+def step_to_resume(
+    options: CheckpointOptions, damaged_steps: Container[int] = (), last_step: int | None = None
+) -> int | None:
+    """Return the step of the checkpoint from which the job would continue, or None.
+
+    Raises:
+        CheckpointUnreadable: the directory cannot be read.
+    """
+    chosen = options.chosen_step()
+    steps = (step for step in steps_in(options.directory) if step not in damaged_steps)
+    steps = (step for step in steps if last_step is None or step <= last_step)
+    return next((step for step in steps if chosen in (0, step)), None)
+
+
+def problem_of(path: Path) -> str:
+    """Return how a checkpoint is damaged, or "" if it is not. This reads every byte of it.
+
+    Raises:
+        CheckpointUnreadable: the storage has failed.
+    """
+    try:
+        check(path)
+    except CheckpointCorrupt as error:
+        return str(error)
+    return ""
+
+
+def newest_complete(
+    directory: str | os.PathLike[str], note: Callable[[str], None] | None = None
+) -> int | None:
+    """Return the step of the newest checkpoint without a `problem_of`, or None.
+
+    Args:
+        note: takes one line for each newer checkpoint that is skipped, with the reason.
+    """
+    for step in steps_in(directory):
+        path = step_dir(directory, step)
+        if not (problem := problem_of(path)):
+            return step
+        if note is not None:
+            note(f"checkpoint {path.name} is skipped: {problem}")
+    return None
+
+
+def complete_versions(directory: str | os.PathLike[str]) -> Iterator[tuple[int, int]]:
+    """Yield the step and the number of sections of each checkpoint whose files are known to have
+    the right sizes, newest first."""
+    with suppress(CheckpointError):
+        for step in steps_in(directory):
+            with suppress(CheckpointError):
+                yield step, check_files(step_dir(directory, step)).num_sections
+
+
+def is_superseded(directory: str | os.PathLike[str], step: int, num_sections: int = 0) -> bool:
+    """Return whether there is a complete checkpoint of this state or of a newer one."""
+    return next(complete_versions(directory), (-1, 0)) >= (step, num_sections)
+
+
+def check(path: Path, *, thorough: bool = True) -> FileIndex:
+    """Check that a job can continue from a checkpoint. Takes and raises the same as `check_files`.
+
+    If `thorough` is set, this function also decodes the state.
+    """
+    index = check_files(path, thorough=thorough)
+    for shard in range(index.num_shards):
+        manifest = read_manifest(path, index, shard)
+        if thorough:
+            read_tensors(path, index, manifest, only=())
+            read_metadata(path, index, shard)
+    return index
+
+
+# ---------------------------------------------------------------- reading
+
+
+def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
+    """Return the verified manifest of a shard. Raises the same as `check_files`."""
+    with reading(name := manifest_name(shard)):
+        manifest = decode_manifest(read_checked(path, index, name))
+    place = manifest.placement
+    if (manifest.step, place.shard, place.num_shards) != (index.step, shard, index.num_shards):
+        raise CheckpointCorrupt(f"{name} describes another step or another shard")
+    for file, boxes in boxes_by_file(manifest).items():  # else a small file could fill the memory
+        if file not in index.files or sum(its.num_bytes for its in boxes) > index.files[file][0]:
+            raise CheckpointCorrupt(f"{name} describes more tensors than {file} has")
+    return manifest
+
+
+def read_metadata(path: Path, index: FileIndex, shard: int) -> Metadata:
+    """Return the verified metadata of a shard. Raises the same as `check_files`."""
+    with reading(name := metadata_name(shard)):
+        data = read_checked(path, index, name, may_be_large=True)
+        metadata: Metadata = decode(unwrap(data), Metadata)
+    return metadata
+
+
+def read_record(path: Path, index: FileIndex, rank: int) -> bytes | None:
+    """Return the small state of a rank, or None if the checkpoint was written without it."""
+    name = record_name(rank)
+    return unwrap(read_checked(path, index, name)) if name in index.files else None
+
+
+def read_tensors(
+    path: Path,
+    index: FileIndex,
+    manifest: Manifest,
+    only: Container[str] | None = None,
+    progress: Callable[[], None] = lambda: None,
+) -> Tensors:
+    """Read the tensors of a shard into host memory. Raises the same as `check_files`.
+
+    Args:
+        only: the names of the tensors to read. None: all of them, and their files are verified in
+            the same pass.
+        progress: is called after each tensor.
+    """
+    files = boxes_by_file(manifest)
+    for name in files:
+        with reading(name), open_regular(path / name) as file:
+            compare(index, name, os.fstat(file.fileno()).st_size)
+    # A lack of memory is no damage, so this is outside of `reading`.
+    tensors = {k: its.empty() for k, its in manifest.entries.items() if only is None or k in only}
+    for name, boxes in files.items():
+        with reading(name), open_regular(path / name) as file:
+            start = index.files[name][0] - sum(its.num_bytes for its in boxes)
+            if header_bytes(file.peek()) != start:
+                raise CheckpointCorrupt(f"{name} is damaged")
+            checksum = zlib.crc32(file.read(start))
+            for stored in boxes:
+                if stored.name in tensors:
+                    checksum = zlib.crc32(_fill(stored.of(tensors[stored.name]), file), checksum)
+                    progress()
+                else:
+                    file.seek(stored.num_bytes, os.SEEK_CUR)
+            compare(index, name, file.tell(), checksum if only is None else None)
+    return tensors
+
+
+def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
+    """Read a tensor from the current position of a file, and return its bytes."""
+    if not tensor.numel():  # its address is 0, at which zlib begins a new checksum
+        return b""
+    dense = tensor.contiguous()
+    # After `numpy()`, the tensor could never enter an arena.
+    content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
+    content.owner = dense
+    file.readinto(content)
+    if dense is not tensor:
+        tensor.copy_(dense)
+    return content
+
+
+# ---------------------------------------------------------------- what a job reads
+
+
+@contextmanager
+def _opened(directory: str | os.PathLike[str], step: int) -> Iterator[tuple[Path, FileIndex]]:
+    """Yield the path and the index of a checkpoint. Errors of the block name the checkpoint.
+
+    Raises:
+        CheckpointMissing: there is no checkpoint of this step. Perhaps only this node lacks it.
+        CheckpointCorrupt: the checkpoint is damaged.
+        CheckpointUnreadable: the storage has failed.
+    """
+    path = step_dir(directory, step)
+    try:
+        if not os.path.lexists(path):
+            raise CheckpointMissing("it is not there")
+        yield path, read_index(path)
+    except CheckpointError as error:
+        what = "is skipped" if isinstance(error, CheckpointCorrupt) else "cannot be loaded"
+        named = type(error)(f"checkpoint {path.name} {what}: {error}", step=step)
+        named.is_on_disk = True
+        raise named from None
+
+
+def load(
+    directory: str | os.PathLike[str],
+    step: int,
+    shard: int = 0,
+    progress: Callable[[], None] = lambda: None,
+) -> Part:
+    """Read one shard of a checkpoint into the memory of the CPU, and verify it in the same pass.
+
+    Args:
+        progress: is called after each tensor.
+
+    Raises:
+        CheckpointError: see `_opened`.
+    """
+    with _opened(directory, step) as (path, index):
+        if shard >= index.num_shards:
+            raise CheckpointCorrupt(f"it has no shard {shard}")
+        manifest, metadata = read_manifest(path, index, shard), read_metadata(path, index, shard)
+        return Part(manifest, metadata, read_tensors(path, index, manifest, progress=progress))
+
+
+def load_manifest(directory: str | os.PathLike[str], step: int) -> Manifest:
+    """Return the manifest of shard 0 of a checkpoint. Raises the same as `load`."""
+    with _opened(directory, step) as (path, index):
+        return read_manifest(path, index, 0)
+
+
+def load_record(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
+    """Return the result of `read_record`. Raises the same as `load`."""
+    with _opened(directory, step) as (path, index):
+        return read_record(path, index, rank)
+
+
+def newest_objects(directory: str | os.PathLike[str], last_step: int) -> dict[str, Node]:
+    """Return `Metadata.objects` of the newest checkpoint up to this step; {} if none can be
+    read."""
+    with suppress(CheckpointError):
+        for step in (its for its in steps_in(directory) if its <= last_step):
+            with suppress(CheckpointError), _opened(directory, step) as (path, index):
+                return read_metadata(path, index, 0).objects
+    return {}

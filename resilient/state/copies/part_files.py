@@ -1,0 +1,299 @@
+"""Defines the bytes of a part, which are the same in a memory checkpoint and on disk.
+
+    shard-00003.json                    the manifest
+    shard-00003.safetensors             the tensors
+    shard-00003-frozen-ID.safetensors   the frozen parameters, if there are any; see frozen.py
+    metadata/shard-00003.safetensors    all other values, as one tensor of MessagePack bytes
+
+The header of a file with tensors has the offset of each box in its whole tensor. So
+`HuggingFaceStorageReader` of `torch.distributed.checkpoint` joins the files of all shards. A file
+can have only one box of a tensor. Further boxes, which are rare, go to further files.
+
+A tensor that may differ between the shards has its name only in a leading shard, because a script
+would save that one. Elsewhere the name ends with the number of the shard, as in "model.mean@3".
+
+An *image* has the files of a part in one buffer, one after the other. The frozen parameters come
+first, and a table of the files comes last.
+
+The package safetensors cannot write into given memory, or read a file piece by piece. So this
+module follows its specification, https://github.com/huggingface/safetensors#format.
+"""
+
+from __future__ import annotations
+
+import mmap
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from itertools import product
+from math import gcd, prod
+from typing import Any, BinaryIO, NamedTuple, TypeAlias
+
+import msgspec
+import torch
+from torch import Tensor
+
+from resilient.errors import CheckpointCorrupt
+from resilient.protocol.node_memory.checkpoints import FrozenPrefix
+from resilient.protocol.wire import FROZEN
+from resilient.state.boxes import Box, cut, shape_of, size_of, within
+from resilient.state.copies.checkpoint_files import manifest_name, metadata_name, tensors_name
+from resilient.state.encoding import decode, dtype_of, encode
+from resilient.state.manifest import Entry, Manifest, Metadata, Placement, Scope
+from resilient.state.parts import Part
+from resilient.state.snapshot import StateSnapshot, Tensors, narrow
+from resilient.torch_private.tensors import local_tensor
+
+Piece: TypeAlias = bytes | Tensor
+"""Some bytes of a file. A tensor stands for its elements in row-major order."""
+
+_DTYPES = {
+    "bool": "BOOL", "uint8": "U8", "uint16": "U16", "uint32": "U32", "uint64": "U64",
+    "int8": "I8", "int16": "I16", "int32": "I32", "int64": "I64",
+    "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2",
+    "bfloat16": "BF16", "float16": "F16", "float32": "F32", "float64": "F64", "complex64": "C64",
+}  # fmt: skip
+"""A tensor with any other dtype is listed as bytes, so that other tools can read the rest."""
+
+_LENGTH_BYTES = 8
+_ALIGNMENT = 64
+_CHUNK_BYTES = 4 << 20
+_DESCRIPTION_BYTES = 1000  # of one tensor, in all files together
+_MAX_RANKS, _MAX_SPLIT_FACTOR = 1 << 20, 1 << 12  # these limit the work for a hostile manifest
+
+
+class StoredBox(NamedTuple):
+    """A box in a file. `box` is its place in the whole tensor."""
+
+    name: str
+    entry: Entry
+    box: Box
+    num_bytes: int
+
+    def of(self, local: Tensor) -> Tensor:
+        """Return a view of this box in its local tensor."""
+        if not self.entry.axes or self.num_bytes == local.nbytes:
+            return local
+        return narrow(local, within(self.entry.spans, self.box))
+
+
+def boxes_by_file(manifest: Manifest) -> dict[str, list[StoredBox]]:
+    """Return the boxes in each file with tensors, in their order there.
+
+    The format allows no gaps. So boxes with odd sizes come last, and each box is aligned.
+    """
+    files: dict[str, list[StoredBox]] = {"": []}
+    frozen = f"{FROZEN}{manifest.frozen_id:016x}" if manifest.frozen_id else ""
+    for name, entry in manifest.entries.items():
+        item_bytes, suffix = dtype_of(entry.dtype).itemsize, frozen if entry.is_frozen else ""
+        for index, box in enumerate(product(*entry.spans)):
+            stored = StoredBox(name, entry, box, size_of(box) * item_bytes)
+            files.setdefault(f"{suffix}-box-{index}" if index else suffix, []).append(stored)
+    for boxes in files.values():
+        boxes.sort(key=lambda its: (-gcd(its.num_bytes, _ALIGNMENT), its.name))
+    return {tensors_name(manifest.placement.shard, suffix): its for suffix, its in files.items()}
+
+
+def files_of(part: Part) -> dict[str, list[Piece]]:
+    """Return the content of each file of a part. No tensor is copied."""
+    manifest, shard = part.manifest, part.manifest.placement.shard
+    files: dict[str, list[Piece]] = {}
+    key = shard, manifest.placement.is_leading, manifest.frozen_id, tuple(manifest.entries.items())
+    for name, header, boxes in _lay_out(*key):
+        files[name] = [header, *(its.of(part.tensors[its.name].detach()) for its in boxes)]
+    files[manifest_name(shard)] = [msgspec.json.encode(manifest)]
+    files[metadata_name(shard)] = wrap(encode(part.metadata))
+    return files
+
+
+@lru_cache(maxsize=1)  # the training waits for this, and the next checkpoint has the same layout
+def _lay_out(
+    shard: int, is_leading: bool, frozen_id: int, entries: tuple[tuple[str, Entry], ...]
+) -> list[tuple[str, bytes, list[StoredBox]]]:
+    """Return the name, the header and the boxes of each file with tensors."""
+    placement = Placement(shard=shard, is_leading=is_leading)
+    files = boxes_by_file(Manifest(0, placement, dict(entries), frozen_id=frozen_id))
+    return [(name, _header_of(boxes, placement), boxes) for name, boxes in files.items()]
+
+
+def _header_of(boxes: Sequence[StoredBox], placement: Placement) -> bytes:
+    header: dict[str, Any] = {}
+    offsets, end = {}, 0
+    for name, entry, box, num_bytes in boxes:
+        dtype = _DTYPES.get(entry.dtype)
+        is_public = dtype and (entry.scope is Scope.SHARED or placement.is_leading)
+        key = name if is_public else f"{name}@{placement.shard}"
+        spans = box if dtype else ((0, num_bytes),)
+        place = end, (end := end + num_bytes)
+        header[key] = {"dtype": dtype or "U8", "shape": shape_of(spans), "data_offsets": place}
+        offsets[key] = {"saved_offsets": [start for start, _ in spans]}
+    notes = {"format": "pt", "DCP_SHARDING_INFO": msgspec.json.encode(offsets).decode()}
+    return _encode_header({"__metadata__": notes, **header})
+
+
+def _encode_header(header: Mapping[str, Any]) -> bytes:
+    text = msgspec.json.encode(header)
+    text += b" " * (-(_LENGTH_BYTES + len(text)) % _ALIGNMENT)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+
+
+def header_bytes(beginning: bytes) -> int:
+    """Return the size of the header, given at least the first 8 bytes of a safetensors file."""
+    return _LENGTH_BYTES + int.from_bytes(beginning[:_LENGTH_BYTES], "little")
+
+
+def wrap(data: bytes) -> list[Piece]:
+    """Return a safetensors file whose only tensor has these bytes of MessagePack."""
+    tensor = {"dtype": "U8", "shape": [len(data)], "data_offsets": [0, len(data)]}
+    return [_encode_header({"msgpack": tensor}), data]
+
+
+def unwrap(file: bytes) -> bytes:
+    """Return the bytes that were passed to `wrap`."""
+    return file[header_bytes(file) :]
+
+
+def chunks_of(pieces: Sequence[Piece]) -> Iterator[memoryview]:
+    """Yield the bytes of a file. Each chunk is valid until the next one.
+
+    The tensors may have any strides and any device. They need host memory for one chunk only.
+    """
+    memory = torch.empty(_CHUNK_BYTES, dtype=torch.uint8, device="cpu")
+    for piece in pieces:
+        if isinstance(piece, bytes):
+            yield memoryview(piece)
+            continue
+        for box in cut(tuple((0, size) for size in piece.shape), _CHUNK_BYTES // piece.itemsize):
+            chunk = memory[: size_of(box) * piece.itemsize]
+            chunk.view(piece.dtype).view(shape_of(box)).copy_(narrow(piece, box))
+            yield chunk.numpy().data
+
+
+def decode_manifest(data: bytes) -> Manifest:
+    """Return the manifest in a file, which anybody may have written.
+
+    Raises:
+        CheckpointCorrupt, msgspec.DecodeError: it is no manifest, or contradicts itself.
+    """
+    manifest = msgspec.json.decode(data, type=Manifest)
+    for name, entry in manifest.entries.items():
+        # Torch also computes the strides of an empty tensor, which must not overflow.
+        sizes = (prod(dim or 1 for dim in its) for its in (entry.shape, entry.local_shape))
+        is_possible = max(sizes) * dtype_of(entry.dtype).itemsize < 2**63
+        for dim, size, position, factor in entry.axes:
+            is_possible &= 0 <= dim < len(entry.shape) and min(size, position + 1, factor) > 0
+        is_possible &= prod(its.size for its in entry.axes) <= _MAX_RANKS
+        is_possible &= prod(its.split_factor for its in entry.axes) <= _MAX_SPLIT_FACTOR
+        if not is_possible or not entry.is_consistent():
+            raise CheckpointCorrupt(f"its manifest gives {name} an impossible shape")
+    return manifest
+
+
+# ---------------------------------------------------------------- images
+
+
+class _ImageTable(msgspec.Struct, frozen=True, array_like=True):
+    """The end of an image. `files` has the start and the end of each file."""
+
+    shard: int
+    files: dict[str, tuple[int, int]]
+    attachment: bytes
+
+
+class PartImage:
+    """The plan of an image.
+
+    Attributes:
+        pieces: everything that must be written, each with the position of its first byte.
+        files: the start and the end of each file.
+        frozen: describes the files at the beginning that have the frozen parameters.
+
+    Args:
+        attachment: `read_image` returns these bytes, too.
+    """
+
+    def __init__(self, part: Part, attachment: bytes = b"") -> None:
+        self.pieces: list[tuple[int, Piece]] = []
+        self.files: dict[str, tuple[int, int]] = {}
+        self.num_bytes, self.frozen, files = 0, FrozenPrefix(), files_of(part)
+        for name in sorted(files, key=lambda name: (FROZEN not in name, name)):
+            self.files[name] = self._add(files[name])
+            if FROZEN in name:
+                self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
+        self._add([as_tail(_ImageTable(part.manifest.placement.shard, self.files, attachment))])
+
+    def write(self, file: BinaryIO, progress: Callable[[], None] = lambda: None) -> tuple[int, int]:
+        """Append the image to a file, and return its start and its end there.
+
+        Args:
+            progress: is called after each chunk.
+        """
+        start = file.tell() + -file.tell() % _ALIGNMENT
+        for position, piece in self.pieces:
+            file.seek(start + position)
+            for chunk in chunks_of([piece]):
+                file.write(chunk)
+                progress()
+        return start, start + self.num_bytes
+
+    def _add(self, pieces: Sequence[Piece]) -> tuple[int, int]:
+        start = end = self.num_bytes + -self.num_bytes % _ALIGNMENT
+        for piece in pieces:
+            self.pieces.append((end, piece))
+            end += len(piece) if isinstance(piece, bytes) else piece.nbytes
+        self.num_bytes = end
+        return start, end
+
+
+def as_tail(value: Any) -> bytes:
+    """Encode a value so that `tail_of` finds it at the end of a buffer."""
+    return (data := encode(value)) + len(data).to_bytes(_LENGTH_BYTES, "little")
+
+
+def tail_of(data: memoryview, kind: Any) -> Any:
+    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
+    return decode(data[-_LENGTH_BYTES - length : -_LENGTH_BYTES], kind)
+
+
+def estimate_bytes(snapshot: StateSnapshot) -> int:
+    """Return roughly the size of the image of a state, without making a part."""
+    tensors = snapshot.tensors().values()
+    return sum(local_tensor(its).nbytes for its in tensors) + _DESCRIPTION_BYTES * len(tensors)
+
+
+def read_image(data: memoryview) -> tuple[Part, bytes]:
+    """Return the part in an image, and its attachment. A tensor with one box is not copied."""
+    table: _ImageTable = tail_of(data, _ImageTable)
+
+    def read(name: str) -> bytes:
+        return bytes(data[slice(*table.files[name])])
+
+    manifest = decode_manifest(read(manifest_name(table.shard)))
+    metadata = decode(unwrap(read(metadata_name(table.shard))), Metadata)
+    views: dict[str, list[tuple[StoredBox, Tensor]]] = {name: [] for name in manifest.entries}
+    for name, boxes in boxes_by_file(manifest).items():
+        start = table.files[name][1] - sum(its.num_bytes for its in boxes)
+        for its in boxes:
+            view = view_of(data, start, dtype_of(its.entry.dtype), shape_of(its.box))
+            views[its.name].append((its, view))
+            start += its.num_bytes
+    tensors: Tensors = {name: _local(manifest.entries[name], its) for name, its in views.items()}
+    return Part(manifest, metadata, tensors), table.attachment
+
+
+def _local(entry: Entry, views: Sequence[tuple[StoredBox, Tensor]]) -> Tensor:
+    """Return the local tensor that consists of these boxes."""
+    if len(views) == 1:
+        return views[0][1]
+    local = entry.empty()
+    for stored, view in views:
+        stored.of(local).copy_(view)
+    return local
+
+
+def view_of(
+    data: mmap.mmap | memoryview, start: int, dtype: torch.dtype, shape: Sequence[int]
+) -> Tensor:
+    """Return a tensor whose elements begin at this byte of a buffer."""
+    if not (count := prod(shape)):
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    return torch.frombuffer(data, dtype=dtype, count=count, offset=start).view(shape)

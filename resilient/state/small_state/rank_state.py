@@ -1,0 +1,1042 @@
+"""The small state of one rank: its random number generators, and the fields of its objects.
+
+No other rank may have this state, so it must outlive the process. At each commit, the rank writes a
+`RankRecord` to the shared memory page that its agent holds, and sends it to the next node (see
+record_writer.py). **A record belongs to the rank, and not to a process or a node.**
+After a fault, each rank gets the newest record for its place, wherever it is; see restore.py. Each
+snapshot of the whole state also contains the record of the rank that has made it. This record is
+the *reference*. A rank is then in one of three situations:
+
+* It has its own complete record of the step. It continues with this record.
+* It is *behind*: it was interrupted in a step that other ranks have completed. It has the record
+  that it wrote before its vote. Where this record equals that of the reference at
+  the same point, it takes the value of the reference. One line names these objects, because the
+  ranks may have begun to differ in just this step.
+* Its record is *gone*, or it is a new rank. It takes the values of the reference that are equal on
+  all ranks. Its other values begin again.
+
+**A rank never gets a value that is known to differ between the ranks.** To know these values, the
+ranks compare them from time to time, and after each fault. A value that has differed once counts as
+different from then on. One line names the values that could not be restored completely.
+
+Large fields are not in the record, because writing them at each step would take too long. They are
+a part of the snapshot, like parameters. If they differ between the ranks, the state of each rank is
+therefore a shard; see rank_shards.py. The buffers of modules are always in the snapshot. Those that
+differ between the ranks are in the record, too.
+"""
+
+from __future__ import annotations
+
+import threading
+import zlib
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+import torch.distributed as dist
+from msgspec.structs import replace
+from torch import Tensor, nn
+
+from resilient.errors import ConfigError
+from resilient.protocol.page import Page
+from resilient.state.encoding import Node, decode, encode, pack, unpack
+from resilient.state.fingerprint import with_checksums
+from resilient.state.gather import gather
+from resilient.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.state.objects.attributes import (
+    LATE,
+    OTHER_FORM,
+    Attributes,
+    ModuleAttributes,
+    Surroundings,
+    fields_of,
+    watch_hooks,
+)
+from resilient.state.objects.optimizers import ProtectedOptimizer
+from resilient.state.objects.plain import Fields, StateDict
+from resilient.state.objects.values import Converter, dump, load
+from resilient.state.objects.walk import Classifier, Fate, Ruling
+from resilient.state.owners import object_of
+from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
+from resilient.state.small_state.gradients import CARRIED
+from resilient.state.small_state.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
+from resilient.state.small_state.open_record import OpenRecord
+from resilient.state.small_state.record import (
+    GENERATOR_KEYS,
+    Draft,
+    EpochStart,
+    OpenValue,
+    OpenValues,
+    RankRecord,
+    StateDigest,
+    Values,
+    by_sections,
+    changed_keys_of,
+    draft_of,
+    open_value_of,
+    record_of,
+    with_changes,
+    with_generators,
+)
+from resilient.state.small_state.record_writer import RecordWriter
+from resilient.state.small_state.rng import Generators, RandomState, seed_all
+from resilient.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.state.verdict import Verdict
+
+MAX_NAMED = 10
+"""The largest number of values or ranks that one line lists."""
+
+COMPARE_EVERY = 1024
+"""The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
+
+_ADVICE = (
+    "If the training needs this value, pass it to job.protect() under a name of its own, or keep "
+    "it in a buffer or in an object with state_dict()"
+)
+_NOT_RESTORED = "a fault does not restore it"
+_EFFECTS = {
+    LATE: (
+        "the steps before now lack this change",
+        "It is copied from now on. To be safe, keep it in a buffer or in a resilient.State",
+    ),
+    OTHER_FORM: ("a fault would now end the job", "Convert it before job.protect()"),
+    HOOKS: (_NOT_RESTORED, "Register each hook before job.protect(), and let it test job.step"),
+    CARRIED: (_NOT_RESTORED, "If the training needs them, add them up in a protected tensor"),
+}
+"""The effect and the advice for the reasons that need other ones than usual."""
+
+
+class RankSnapshot(NamedTuple):
+    """The share of `RankState` in a snapshot; see `Metadata`.
+
+    Attributes:
+        tensors: those of the large fields, by reference.
+    """
+
+    record: OpenRecord
+    fields: dict[str, Node]
+    tensors: Tensors
+
+
+class _Summary(msgspec.Struct, frozen=True, array_like=True):
+    """The description of its values that a rank sends to all other ranks.
+
+    Attributes:
+        checksums: of each value. None: the rank has no complete record.
+        differing: see `RankRecord`.
+        late: the values that may have changed after the record of this rank. None: it is gone.
+        buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
+        large: the values and buffers that are too large for a record.
+        unrestored: the reason for each path that may lack its changes after a restore.
+    """
+
+    checksums: dict[str, int] | None
+    differing: frozenset[str]
+    late: frozenset[str] | None = frozenset()
+    buffers: dict[str, int] = {}
+    large: frozenset[str] = frozenset()
+    unrestored: dict[str, str] = {}
+
+
+class _Restored(NamedTuple):
+    """The records from which `RankState.restore` has chosen the values of a step.
+
+    Attributes:
+        own: None: it is gone.
+    """
+
+    step: int
+    own: RankRecord | None
+    reference: RankRecord
+
+
+class RankState:
+    """Keeps the small state of this rank, for the life of the process.
+
+    Attributes:
+        epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
+        before_record: functions that bring `of_loaders` up to date.
+        borrowed: records of any ranks that the agent or a donor has given to this process, each
+            after its step. They are kept until a restore is complete.
+        of_some: the names of the objects that only some ranks have or had; see owners.py.
+
+    Args:
+        page: keeps the records if this process dies. None: nothing keeps them.
+        note: is called with each line that the user should read.
+        has_derived_random: the random numbers are a function of the seed, the step and the
+            microbatch, so the generators need not be kept.
+    """
+
+    def __init__(
+        self, page: Page | None, note: Callable[[str], None], *, has_derived_random: bool = False
+    ) -> None:
+        self.epoch_start: EpochStart | None = None
+        self.of_loaders: Values = {}
+        self.before_record: list[Callable[[], None]] = []
+        self.writer = RecordWriter(page)
+        self.borrowed: list[tuple[int, bytes]] = []
+        self.of_some: Collection[str] = ()
+        self._page, self._note = page, note
+        self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
+        self.verdict: Callable[[], Verdict | None] = lambda: None  # the same
+        self._random = None if has_derived_random else RandomState()
+        self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
+        self._before_vote: Draft | None = None  # of the step in progress
+        # The newest incomplete and complete record of the last steps, by step and `is_complete`.
+        self._records: dict[tuple[int, bool], OpenRecord] = {}
+        self._differing: frozenset[str] = frozenset()
+        self._rank, self._generation = 0, -1
+        self._layout: tuple[int, ...] = ()
+        self._objects: dict[str, Fields] = {}
+        self._converter, self._aliases = Converter(), NO_ALIASES
+        self._classifier = Classifier()
+        self._modules: list[nn.Module] = []
+        self._watchers: list[Attributes] = []
+        self._left_out: LeftOutValues | None = None
+        self._has_unseen = False  # a step was committed without a `look`
+        self._named_left_out: set[str] = set()
+        self._first: Values = {}  # before the objects were restored
+        self._new: Values = {}  # see `find_new_fields`
+        self._restored: _Restored  # set by `restore`
+
+    # ------------------------------------------------------------ the objects of a generation
+
+    def attach(
+        self,
+        objects: Mapping[str, Any],
+        others: Iterable[Any],
+        rank: int,
+        layout: tuple[int, ...],
+        generation: int = -1,
+        protected: Mapping[str, Any] | None = None,
+        optimizers: Collection[ProtectedOptimizer] = (),
+    ) -> None:
+        """Begin to watch the modules and the objects that may differ between the ranks.
+
+        Args:
+            others: the protected objects that are restored in another way, and their parts.
+            protected: all protected objects by name, if there are more than `objects`.
+
+        Raises:
+            ConfigError: one of the objects cannot be kept.
+        """
+        self._rank, self._layout, self._generation = rank, layout, generation
+        classifier = self._classifier = Classifier()
+        aliases = self._aliases = Aliases(objects)
+        modules = [value for value in objects.values() if isinstance(value, nn.Module)]
+        self._modules = modules
+        self._set_protected(others)
+        given = [value for value in objects.values() if isinstance(value, Attributes)]
+        taken = [id(owner) for value in given for owner in value.owners.values()]
+        self._objects = {
+            name: ModuleAttributes(value, taken)
+            if isinstance(value, nn.Module)
+            else fields_of(name, value)
+            for name, value in objects.items()
+        }
+        for name, its in objects.items():
+            if isinstance(its, nn.Module) and self._random is not None:  # else they are equal
+                self._objects[PREFIX + name] = ModuleBuffers(its)
+        copied = [name for name, fields in self._objects.items() if isinstance(fields, StateDict)]
+        self._converter = Converter(classifier.is_foreign, aliases, copied)
+        # A reference to another protected object is no state of the object that has it.
+        surroundings = Surroundings(
+            classifier.variant(objects.values()), self._converter, aliases, watch_hooks(modules)
+        )
+        self._watchers, self._has_unseen = [], False
+        for name, fields in self._objects.items():
+            if isinstance(fields, Attributes):
+                fields.begin(name, surroundings)
+                self._watchers += _watchers_in(fields)
+        self.set_anchor("protect")
+        self._first, self._new = self._read()[0], {}
+        self._converter.learns = False
+        parts = dict(self._converter.anchored())
+        self._left_out = LeftOutValues(
+            protected or objects, self._watchers, parts, classifier, optimizers
+        )
+
+    def follow_modules(self, others: Iterable[Any]) -> None:
+        """Watch the parts that the script has put into its modules since `attach`.
+
+        Args:
+            others: see `attach`.
+        """
+        # A new object can get the id of a replaced parameter, unless an anchor keeps that alive.
+        anchored = self._converter.anchored()
+        self._set_protected([*others, *(v for _, v in anchored if self._classifier.is_foreign(v))])
+        self._aliases.follow_modules()
+        for fields in self._objects.values():
+            if isinstance(fields, ModuleAttributes):
+                fields.follow_module()
+        if self._left_out is not None:
+            self._left_out.follow_modules()
+
+    def is_restored_tensor(self, value: Any) -> bool:
+        """Return whether a value is a protected tensor, or shares the storage of one."""
+        return issubclass(type(value), Tensor) and self._classifier.is_foreign(value)
+
+    def _set_protected(self, others: Iterable[Any]) -> None:
+        parts = [part for module in self._modules for part in module.modules()]
+        self._classifier.set_protected([*others, *parts])
+
+    def _buffers(self) -> dict[str, ModuleBuffers]:
+        return {name: its for name, its in self._objects.items() if isinstance(its, ModuleBuffers)}
+
+    def set_anchor(self, anchor: str) -> None:
+        """Note the objects at a point of the script at which a restore may happen."""
+        found = [
+            (f"{name}.{field}" if field else name, value)
+            for name, fields in self._objects.items()
+            for field, value in fields.objects().items()
+        ]
+        self._converter.set_anchor(anchor, found)
+
+    def detach(self, *, resets: bool) -> None:
+        """Release the objects.
+
+        Args:
+            resets: return them to the values with which they were attached. An object may outlive
+                the call of the train function, and must not keep values of an interrupted step.
+        """
+        with suppress(ConfigError, RuntimeError):  # the fault may be one of the device
+            self.look()
+        if self._left_out is not None:
+            self._left_out.close()
+        if resets:
+            self._objects = {
+                name: its
+                for name, its in self._objects.items()
+                if not isinstance(its, (StateDict, ModuleBuffers))
+            }
+            with suppress(ConfigError):  # a value that cannot be kept has ended the function
+                self._write(self._first)
+        self._objects, self._converter = {}, Converter()
+        self._aliases, self._left_out, self._watchers, self._modules = NO_ALIASES, None, [], []
+
+    def _read(self) -> tuple[Values, dict[str, Any]]:
+        """Return the same as `_read_open`, without holes. This waits for the device."""
+        for watcher in self._watchers:
+            watcher.see_writes()
+        values, large = self._read_open()
+        return OpenRecord(draft_of(RankRecord(), values)).record().values, large
+
+    def _read_open(self, *, with_settings: bool = True) -> tuple[OpenValues, dict[str, Any]]:
+        """Return all fields, and the large ones as results of `Converter.to_plain`."""
+        values: OpenValues = {}
+        large = {}
+        self._aliases.follow_buffers()
+        for name, fields in self._objects.items():
+            if not with_settings and isinstance(fields, ModuleAttributes):
+                prefix, committed = f"{name}.", self._newest.draft.all_values
+                values.update(item for item in committed.items() if item[0].startswith(prefix))
+                continue
+            if isinstance(fields, ModuleBuffers):
+                values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
+            for field, value in fields.read().items():
+                key = f"{name}.{field}" if field else name
+                plain = self._converter.to_plain(value, key)
+                values[key] = open_value_of(plain, key)
+                if not values[key]:
+                    large[key] = plain
+            for watcher in _watchers_in(fields):
+                if watcher.unseen.suffices():
+                    node, has_changed = watcher.unseen.read()
+                    values[watcher.unseen_key] = OpenValue([node, []], (has_changed, b"\0"))
+        return values, large
+
+    def _write(self, values: Values, snapshot: StateSnapshot | None = None) -> None:
+        """Write the fields into the objects. Objects that have these values already stay untouched.
+
+        Args:
+            snapshot: has the large fields. None: they keep their values.
+        """
+        values = dict(values)
+        unseen = [(watcher, values.pop(watcher.unseen_key, b"")) for watcher in self._watchers]
+        self._write_fields(values, snapshot)
+        for watcher, data in unseen:
+            if data:
+                watcher.repeat_writes(load(data))
+
+    def _write_fields(self, values: Values, snapshot: StateSnapshot | None) -> None:
+        now, _ = self._read()
+        nodes: dict[str, Node] = {} if snapshot is None else snapshot.metadata.fields
+        others = {} if snapshot is None else snapshot.others
+        for name, fields in self._objects.items():
+            own, own_nodes = _fields_in(values, name), _fields_in(nodes, name)
+            current = _fields_in(now, name)
+            is_same = all(not data or data == current.get(field) for field, data in own.items())
+            if is_same and current.keys() <= own.keys() and not own_nodes:
+                continue
+            new = {field: its for field, its in fields.read().items() if own.get(field) == b""}
+            plains = {field: load(data) for field, data in own.items() if data}
+            for field, node in own_nodes.items():
+                plains[field] = unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
+            for field, plain in plains.items():
+                new[field] = self._converter.from_plain(plain, f"{name}.{field}" if field else name)
+            fields.write(new)
+
+    # ------------------------------------------------------------ in each step
+
+    def keep(self, step: int, *, is_complete: bool = False, is_gated: bool = False) -> None:
+        """Write a record for a step that other ranks may commit from now on.
+
+        Args:
+            is_complete: the script has run all code of the step.
+            is_gated: the host must not wait, so the values on a GPU leave the node later.
+        """
+        values, _ = self._read_open(with_settings=is_complete)
+        draft = self._draft(values, is_complete)
+        if not is_complete:
+            self._before_vote = draft
+        self._store(step, OpenRecord(draft, self.verdict() if is_complete else None))
+        if not is_gated:
+            self.writer.send_open_values()
+
+    def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
+        """Write the complete record of a step, and return it with the large fields.
+
+        Args:
+            is_final: False: `amend` follows. A device then writes only the amended record.
+        """
+        if is_comparison_due(step):
+            self.look()
+        self._has_unseen = not is_comparison_due(step)
+        values, large = self._read_open()
+        if self._left_out is not None:
+            self._name_unrestored(self._left_out.commit())
+        record = OpenRecord(self._draft(values, True), self.verdict())
+        self._previous = self._newest
+        self._accept(step, record, writes=is_final or not record.needs_device)
+        self._name_left_out(is_commit=True)
+        return self._for_snapshot(record, large)
+
+    def amend(self, step: int, record: OpenRecord) -> None:
+        """Replace the record of the commit, unless this is the same one."""
+        if record is not self._newest:
+            self._accept(step, record)
+
+    def take_back(self) -> None:
+        """Undo the newest commit if its verdict is bad.
+
+        The record from before its vote stays, because other ranks may have a good verdict.
+        """
+        if (verdict := self._newest.verdict) is not None and not verdict.wait():
+            self._newest = self._previous
+
+    @property
+    def by_step(self) -> dict[int, bytes]:
+        """The newest record that counts for each of the last steps. This waits for the device."""
+        return {step: data for step in self._steps() if (data := self._own(step))}
+
+    def _steps(self) -> list[int]:
+        return sorted({step for step, _ in self._records})
+
+    def _own(self, step: int) -> bytes:
+        """Return one record of `by_step`, or b""."""
+        records = (self._records.get((step, is_complete)) for is_complete in (True, False))
+        return next((record.data() for record in records if record and record.counts()), b"")
+
+    @property
+    def _committed(self) -> RankRecord:
+        """The newest complete record. This waits for the device."""
+        return self._newest.record()
+
+    def look(self) -> None:
+        """Compare exactly what a step only glances at, and name changes; see attributes.py."""
+        late = [path for watcher in self._watchers for path in watcher.look()]
+        if self._left_out is not None:
+            self._left_out.look()
+        self._name_left_out(late if self._has_unseen else (), is_commit=False)
+
+    def _name_left_out(self, late: Iterable[str] = (), *, is_commit: bool) -> None:
+        """Name each path once that has changed, and that a restore does not reach."""
+        found = dict.fromkeys(late, LATE) | (self._left_out.changed() if self._left_out else {})
+        for watcher in self._watchers:
+            found |= watcher.take_news(is_commit=is_commit)
+        for reason, paths in self._not_named(found).items():
+            effect, advice = _EFFECTS.get(reason, (_NOT_RESTORED, _ADVICE))
+            self._note(
+                f"rank {self._rank}: {paths} has changed, but {effect}, because {reason}. {advice}"
+            )
+
+    def _find_unrestored(self, step: int, record: RankRecord) -> dict[str, str]:
+        """Return the reason for each path whose changes the restore has lost, or may have lost."""
+        if not step or self._left_out is None:
+            return {}
+        found = self._left_out.restored(record.unsaved, record.part_sums)
+        has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
+        for watcher in self._watchers:
+            found |= watcher.blind_spots(has_looked=has_looked)
+        return found
+
+    def _name_unrestored(self, found: Mapping[str, str]) -> None:
+        """Name each of these paths once, with its reason."""
+        for reason, paths in self._not_named(found).items():
+            how = "as the load has left" if reason == PARTLY_LOADED else "as the set-up has made"
+            self._note(f"{paths} is {how} it, because {reason}. {_ADVICE}")
+
+    def _not_named(self, reasons: Mapping[str, str]) -> dict[str, str]:
+        """Return a list of the paths for each reason. Each path is returned only once."""
+        new = {path: text for path, text in reasons.items() if path not in self._named_left_out}
+        self._named_left_out.update(new)
+        return {text: _listed(k for k in new if new[k] == text) for text in new.values()}
+
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
+        """Yield what a fault does to each path of the objects of this class."""
+        for name, fields in self._objects.items():
+            if isinstance(fields, Attributes):
+                yield from fields.fates()
+            elif not isinstance(fields, ModuleBuffers):
+                reason = "its state_dict() decides" if isinstance(fields, StateDict) else ""
+                yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
+            for key in getattr(fields, "metrics", ()):
+                yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
+        yield from self._left_out.fates() if self._left_out else ()
+
+    def read(self) -> RankSnapshot:
+        """Return the same as `commit`, as if a section had ended now. Nothing is written."""
+        values, large = self._read_open()
+        if self._left_out is not None:
+            self._left_out.end_section()
+        self._name_left_out(is_commit=False)
+        draft = self._draft(values, True, self.num_sections + 1)
+        return self._for_snapshot(OpenRecord(draft), large)
+
+    def prepare(self, step: int, data: bytes) -> None:
+        """Write a record of a section to the page, because other ranks may end the section now."""
+        self._publish(step, OpenRecord(Draft(record_of(data))))
+
+    def accept(self, step: int, data: bytes) -> None:
+        """Take this complete and confirmed record as that of a step."""
+        self._accept(step, OpenRecord(Draft(record_of(data))))
+
+    def _accept(self, step: int, record: OpenRecord, *, writes: bool = True) -> None:
+        self._records[step, True], self._newest, self._before_vote = record, record, None
+        if writes:
+            self._publish(step, record)
+        self._forget_other_steps(step)
+
+    @property
+    def num_sections(self) -> int:
+        """The number of sections that have ended after the committed step."""
+        return self._newest.draft.record.num_sections
+
+    @property
+    def digests(self) -> tuple[StateDigest, ...]:
+        """The digests in the record of the committed step. This waits for the device."""
+        return self._committed.digests
+
+    def restored_digests(self) -> list[tuple[StateDigest, ...]]:
+        """Return the digests in the two records of `restore`, unless they are of another mesh."""
+        records = self._restored.own, self._restored.reference
+        return [
+            found.digests if found and found.layout == self._layout else () for found in records
+        ]
+
+    def large_buffers(self) -> Tensors:
+        """Return the buffers that are too large for a record."""
+        modules = self._buffers().items()
+        return {f"{name} {k}": v for name, module in modules for k, v in module.large().items()}
+
+    def read_restored(self) -> RankSnapshot:
+        """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
+
+        The small fields are not read again. Some objects show a loaded state only after their next
+        use, for example a stream of `datasets`.
+        """
+        return self._for_snapshot(self._newest, self._read_open()[1])
+
+    def _forget_other_steps(self, step: int) -> None:
+        self._records = {k: one for k, one in self._records.items() if step - 1 <= k[0] <= step}
+
+    def _for_snapshot(self, record: OpenRecord, large: dict[str, Any]) -> RankSnapshot:
+        tensors: Tensors = {}
+
+        def put(key: str, tensor: Tensor) -> str:
+            while key in tensors:
+                key += "'"  # {"a": {"b": x}, "a.b": y}
+            tensors[key] = tensor
+            return key
+
+        nodes = {name: pack(value, name, put) for name, value in large.items()}
+        return RankSnapshot(record, nodes, tensors)
+
+    def _draft(
+        self, values: Mapping[str, bytes | OpenValue], is_complete: bool, num_sections: int = 0
+    ) -> Draft:
+        for update in self.before_record:
+            update()
+        last, left_out = self._newest.draft, self._left_out
+        record = RankRecord(
+            self._read_generators(), {}, self._layout, self._differing, is_complete,
+            {} if is_complete else last.record.earlier, num_sections,
+            self.epoch_start, self._rank, self._generation, self.of_loaders,
+            last.record.digests, left_out.for_record() if left_out else Unsaved(),
+            left_out.part_sums() if left_out and is_complete else {},
+        )  # fmt: skip
+        draft = replace(draft_of(record, values), digests=last.digests)
+        if not is_complete:
+            return replace(draft, compared=changed_keys_of(last))
+        draft = replace(draft, witnesses=left_out.open_witnesses if left_out else [])
+        return draft if self._before_vote is None else with_changes(draft, self._before_vote)
+
+    def _read_generators(self) -> Generators:
+        return Generators() if self._random is None else self._random.read()
+
+    def _store(self, step: int, record: OpenRecord) -> None:
+        self._records.pop((step, True), None)
+        self._records[step, record.draft.record.is_complete] = record
+        self._publish(step, record)
+
+    def _publish(self, step: int, record: OpenRecord) -> None:
+        if not self.withholds(step):
+            self.writer.write(step, record, self._newest)
+
+    def pin(self, step: int, others: Collection[int]) -> None:
+        """Keep the records of `step` and `others` for longer, for their memory checkpoints."""
+        if not self.withholds(step) and (data := self._own(step)):
+            self.writer.pin(step, data, others)
+
+    def begin_sending(self, step: int, predecessor: Page | None) -> None:
+        """Send this rank's records of the resume point and its pins, and wait until they have left.
+
+        The next node may be a new one. It must have them before it can get the state, because the
+        job could then continue from this step without this node.
+        """
+        if self._page is None or (sender := self.writer.sender) is None:
+            return
+        for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
+            if record_of(data).rank == self._rank:
+                sender.send(-1 - num_sections, step, data)  # no area has this number
+        pinned = list(self._page.all_pinned())
+        for area, its_step, data in pinned:
+            if record_of(data).rank == self._rank:
+                sender.send(area, its_step, data, [its for _, its, _ in pinned])
+        sender.wait_sent()
+
+    def compare(self, group: Any) -> list[str]:
+        """Find out which values differ between the ranks. Return the large ones. Collective."""
+        values, large = self._read()
+        checksums = {key: zlib.crc32(data) for key, data in _without_buffers(values).items()}
+        for key, value in large.items():
+            checksums[key] = zlib.crc32(encode(with_checksums(value, key)))
+        modules = self._buffers().items()
+        buffers = [f"{name}.{key}" for name, module in modules for key in module.large_fields()]
+        own = _Summary(checksums, self._differing, large=frozenset([*large, *buffers]))
+        summaries = self._exchange(own if checksums or buffers else None, group)
+        return sorted(self._differing.intersection(key for its in summaries for key in its.large))
+
+    def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
+        """Return the summaries of all ranks, and add the values that differ to `_differing`.
+
+        Args:
+            own: None: this rank has no values. If no rank has any values or buffers, this needs one
+                small collective.
+        """
+        empty, modules = _Summary({}, frozenset()), self._buffers().items()
+        sums = {f"{name}.{key}": n for name, its in modules for key, n in its.checksums().items()}
+        if sums:  # no other rank could give the buffers of a module that only some ranks have
+            alone = {key for key in sums if object_of(key.removeprefix(PREFIX)) in self.of_some}
+            own = replace(own or empty, buffers=sums, differing=self._differing | alone)
+        found = [b"" if own is None else encode(own)]
+        if group is not None and dist.is_initialized():
+            found = gather(found[0], group)
+        distinct = {
+            data: msgspec.msgpack.decode(data, type=_Summary) if data else empty
+            for data in set(found)
+        }
+        self._differing |= _differing_in(distinct.values())
+        for name, its in modules:
+            its.sort(_fields_in(dict.fromkeys(self._differing), name))
+        return [distinct[data] for data in found]
+
+    # ------------------------------------------------------------ at the beginning of a generation
+
+    def begin(self, step: int = 0) -> None:
+        """Take the current values as those of the first step."""
+        self._differing, self.epoch_start, self._before_vote = frozenset(), None, None
+        self.of_loaders, self._newest = {}, OpenRecord(Draft())
+        self._accept(step, OpenRecord(self._draft(self._first, True)))
+
+    def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's newest record of a step, from this process or from its predecessor.
+
+        Args:
+            num_sections: ignore records with more sections, because these have not ended.
+        """
+        found = self._by_sections(step, predecessor)
+        fitting = [its for its in found if num_sections < 0 or its <= num_sections]
+        return found[max(fitting)] if fitting else None
+
+    def _by_sections(self, step: int, predecessor: Page | None = None) -> dict[int, bytes]:
+        """Return the newest record of a step for each number of sections."""
+        return by_sections(self._all_kept(step, predecessor))
+
+    def _all_kept(self, step: int, predecessor: Page | None) -> list[bytes]:
+        pages = [page for page in (self._page, predecessor) if page is not None]
+        own = [data] if (data := self._own(step)) else []
+        return [*own, *(kept for page in pages for kept in page.all_kept(step))]
+
+    def offer(self, step: int, predecessor: Page | None = None) -> list[bytes]:
+        """Return all records of a step that this process has, for any rank. Those of one page are
+        ordered from the newest to the oldest."""
+        borrowed = [data for its, data in self.borrowed if its == step]
+        return list(dict.fromkeys([*self._all_kept(step, predecessor), *borrowed]))
+
+    def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
+        """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
+
+        Returns:
+            Those of them that belong to objects which the checkpoint has.
+        """
+        saved = record_of(snapshot.metadata.record).values
+        self._new = {k: v for k, v in _without_buffers(self._first).items() if k not in saved}
+        owners = {key.partition(".")[0] for key in saved}
+        return [key for key in self._new if key.partition(".")[0] in owners - {*self.of_some}]
+
+    def _with_new_fields(self, record: RankRecord) -> RankRecord:
+        start = record.epoch_start
+        start = start and replace(start, values=self._new | start.values)
+        return replace(record, values=self._new | record.values, epoch_start=start)
+
+    def restore(
+        self,
+        snapshot: StateSnapshot,
+        data: bytes | None,
+        generators_of: tuple[int, bytes | None] | None = None,
+        *,
+        is_shard: bool = False,
+    ) -> None:
+        """Give the generators and the objects their values at the step of the snapshot.
+
+        Args:
+            data: this rank's own record of this step. None: it is gone.
+            generators_of: another rank and its record, whose generators this rank must share.
+            is_shard: the state has shards, so the large fields of the snapshot are meant for this
+                rank, whichever rank has made them.
+        """
+        step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
+        own = self._with_new_fields(record_of(data)) if data else None
+        if data:  # the node from which it has come may be lost before `settle`
+            self.borrowed.append((step, data))
+        if own is None and step == 0:  # as in a run without faults
+            own = RankRecord(self._read_generators(), self._first, self._layout, rank=self._rank)
+        self._restored = _Restored(step, own, reference)
+        self._differing = reference.differing
+        if own is not None:
+            self._differing |= own.differing | _diverged(own, reference).difference(GENERATOR_KEYS)
+        record = self._choose()
+        rank, generators = self._rank, record.generators
+        if generators_of is not None:
+            rank, data = generators_of
+            generators = record_of(data).generators if data else Generators()
+        self._restore_generators(generators, rank, step)
+        is_of_other = not is_shard and own is not None and own.rank != reference.rank
+        if own is not None and step:
+            self._name_the_lost(step, own, is_of_other)
+        # At step 0, the ranks do not know yet whether their large fields differ.
+        is_first = not step and not reference.num_sections
+        self._take(record, None if is_first and is_of_other else snapshot)
+
+    def name_ranks_behind(self, group: Any) -> None:
+        """Say which ranks skip the end of the restored step, and which values they have taken from
+        another rank instead. Collective, after `settle`.
+
+        The leader knows this only of a rank that has reported an error. It cannot tell why a rank
+        was killed, but the kernel may kill it in the same code each time, for lack of memory.
+        """
+        (step, own, reference), data = self._restored, b""
+        if own is not None and not own.is_complete:
+            taken = _in_common(own, reference, self._differing).difference(GENERATOR_KEYS)
+            data = encode(sorted({object_of(key.removeprefix(PREFIX)) for key in taken}))
+        behind = {rank: its for rank, its in enumerate(gather(data, group)) if its}
+        if self._rank == 0 and behind:
+            names = {name for its in set(behind.values()) for name in decode(its, list[str])}
+            more = f", and its last changes of {_listed(names)}" if names else ""
+            self._note(
+                f"the fault came after the backward pass of step {step - 1}, so rank "
+                f"{_listed(behind)} did not run the rest of this step. It has the model, the "
+                f"optimizers, the schedulers and the large values of another rank{more}. This is "
+                "exact if all ranks write the same in this step. If such code must run, pass it "
+                "to job.every()"
+            )
+
+    def _lacking_in(self, values: Values) -> Values:
+        """Return a mark for each field of the objects that only some ranks have, and of which these
+        values have nothing. Such an object begins again."""
+        lacking = set(self.of_some).difference(map(object_of, values))
+        return {key: b"" for key in self._first if object_of(key) in lacking}
+
+    def _name_the_lost(self, step: int, own: RankRecord, is_of_other: bool) -> None:
+        """Name the values that a rank cannot get back, although it has a record.
+
+        Args:
+            is_of_other: the large fields come from another rank.
+        """
+        large = [key for key in self._differing if is_of_other and own.values.get(key) == b""]
+        if lost := {*self._lacking_in(own.values), *large, *own.lost}:
+            self._note(
+                f"rank {self._rank}: nobody holds its own {_listed(lost)} at step {step}. These "
+                "values begin again, or are those of another rank"
+            )
+
+    def settle(self, group: Any) -> bytes:
+        """Compare the restored values, and name those that do not continue as they would have
+        without the fault. Collective.
+
+        Only now is the restored record kept as this rank's own. Before, it may have values of the
+        reference that turn out to differ between the ranks.
+
+        Returns:
+            This record.
+        """
+        (step, own, reference), known = self._restored, self._differing
+        if own is None:
+            summary = _Summary(None, known, None)
+        elif own.is_complete:
+            values = _without_buffers(own.values)
+            summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
+        else:  # a value that changed late in the step before may have done so on this rank alone
+            summary = _Summary(None, known, frozenset({*reference.earlier, *own.earlier}))
+        summary = replace(summary, unrestored=self._find_unrestored(step, self._committed))
+        has_news = self._committed.values or known or own is None or summary.unrestored
+        summaries = self._exchange(summary if has_news else None, group)
+        if self._differing != known and summary.checksums is None:
+            record = self._choose()
+            new = (self._differing if own is None else self._differing & own.lost) - known
+            first = _without_buffers({key: self._first.get(key, b"") for key in new})
+            self._take(replace(record, values=record.values | first))
+        self._accept(step, self._newest)
+        self.borrowed.clear()
+        if self._rank == 0 and step:
+            self._name_unrestored({k: v for one in summaries for k, v in one.unrestored.items()})
+            self._name_the_others(step, summaries, reference.layout != self._layout)
+        return self._newest.data()
+
+    def _choose(self) -> RankRecord:
+        """Return the record with which this rank continues."""
+        _, own, reference = self._restored
+        reference = replace(reference, part_sums={})
+        if own is not None:
+            if (own.num_sections, own.layout) != (reference.num_sections, self._layout):
+                own = replace(own, part_sums={})
+            # The record of a section may be lost, but all ranks must agree on the version.
+            record = replace(own, num_sections=reference.num_sections)
+            record = record if own.is_complete else _caught_up(own, reference, self._differing)
+            return replace(record, values=old_values_in(reference.values) | record.values)
+        left_out = dict.fromkeys(self._differing, b"")
+        start = reference.epoch_start
+        if start is not None:
+            start = replace(start, generators=Generators(), values=start.values | left_out)
+        values = reference.values | left_out
+        return replace(
+            reference, generators=Generators(), values=values, epoch_start=start, of_loaders={}
+        )
+
+    def _take(self, record: RankRecord, snapshot: StateSnapshot | None = None) -> None:
+        if lacking := self._lacking_in(record.values):
+            start = record.epoch_start
+            start = start and replace(start, values=start.values | lacking)
+            record = replace(record, values=record.values | lacking, epoch_start=start)
+        self._write(record.values, snapshot)
+        self.epoch_start, self._before_vote = record.epoch_start, None
+        self.of_loaders = record.of_loaders
+        record = replace(
+            record,
+            generators=self._read_generators(),
+            layout=self._layout,
+            differing=self._differing,
+            rank=self._rank,
+            generation=self._generation,
+            digests=record.digests if record.layout == self._layout else (),
+        )
+        self._newest = self._previous = OpenRecord(Draft(record))
+
+    def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
+        if self._random is not None and any(generators):
+            self._random.write(generators)
+        elif self._random is not None and step:
+            seed_all(rank, step)
+            _, own, reference = self._restored
+            if own is not None or reference.layout != self._layout:  # else see `_name_the_gone`
+                self._note(
+                    f"rank {rank}: nobody holds its random number generators at step {step}; "
+                    "they are seeded from rank and step"
+                )
+
+    def _name_the_others(self, step: int, summaries: list[_Summary], is_resized: bool) -> None:
+        """Name the values that do not continue as they would have without the fault."""
+        gone = [rank for rank, its in enumerate(summaries) if its.late is None]
+        differing = [key for key in self._differing if not key.startswith(PREFIX)]
+        if is_resized and (of_all := [k for k in differing if object_of(k) not in self.of_some]):
+            self._note(
+                "the number of ranks has changed, and these values differ between the ranks: "
+                f"{_listed(of_all)}. Each rank continues with the values of one old rank, "
+                "and a further rank begins again. So a sum over all ranks may be wrong"
+            )
+        elif gone and not is_resized:
+            self._name_the_gone(step, gone, differing)
+        lacking = [self._differing.intersection(its.late or ()) for its in summaries]
+        if behind := {rank: names for rank, names in enumerate(lacking) if names}:
+            self._note(
+                f"rank {_listed(behind)} was interrupted in step {step - 1}, which other ranks "
+                "have completed. The model is correct, but these values of this rank may lack the "
+                f"end of this step: {_listed(frozenset().union(*behind.values()))}"
+            )
+
+    def _name_the_gone(self, step: int, ranks: list[int], differing: list[str]) -> None:
+        """Say in one line that these ranks have lost their records, if this has any effect."""
+        effects = []
+        if self._random is not None:
+            effects.append(
+                "Now nobody holds its random number generators, so they are seeded from rank and "
+                "step, and the job may end with other bits"
+            )
+        if differing:
+            effects.append(
+                "These values differ between the ranks, so they begin again there: "
+                + _listed(differing)
+            )
+        if effects:
+            cause = f"the state of rank {_listed(ranks)} is gone: no node has it at step {step}"
+            self._note(". ".join([cause, *effects]))
+
+    # ------------------------------------------------------------ code that runs again
+
+    def rewind_generators(self) -> None:
+        """Set the generators to the committed step."""
+        if self._random is not None:
+            self._random.write(self._committed.generators)
+
+    def rewind_buffers(self) -> None:
+        """Give the modules the buffers of this rank's committed record."""
+        for name, buffers in self._buffers().items():
+            own = _fields_in(self._committed.values, name)
+            buffers.write({field: load(data) for field, data in own.items() if data})
+
+    def rewind_values(self, snapshot: StateSnapshot) -> None:
+        """Set the objects to the committed step, which is that of the snapshot."""
+        self._write(self._committed.values, snapshot)
+
+    def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
+        """Return the current state as the beginning of an epoch."""
+        values = _without_buffers(self._read()[0])
+        return EpochStart(step, self._read_generators(), values, dump(schedules, "schedules"))
+
+    def repeat_epoch(self, start: EpochStart) -> Any:
+        """Set the generators and the objects to the beginning of an epoch. Return its schedules."""
+        if self._random is not None:
+            self._random.write(start.generators)
+        self._write(start.values)
+        return load(start.schedules)
+
+    # ------------------------------------------------------------ the disk
+
+    def leave(
+        self, disk: Any, directory: str, in_memory: Iterable[int], on_disk: tuple[int, int]
+    ) -> None:
+        """Write the records to disk, because another rank may need them to write a checkpoint.
+
+        Args:
+            in_memory: the steps of the memory checkpoints that may become this checkpoint.
+            on_disk: the step and the number of sections of a checkpoint that is known to be there.
+        """
+        for step in sorted({*self._steps(), *in_memory}, reverse=True):
+            # No rank has ended fewer sections than the last two of this one.
+            newest = sorted(self._by_sections(step).items())[-2:]
+            needed = {number: data for number, data in newest if (step, number) > on_disk}
+            if not self.withholds(step) and not self._leave(disk, directory, step, needed):
+                return
+
+    def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
+        """Write the record of one step to disk. The training does not wait for the storage."""
+        self.look()
+        arguments = (disk, directory, step, {self.num_sections: self._own(step)})
+        threading.Thread(target=self._leave, args=arguments, daemon=True).start()
+
+    def _leave(self, disk: Any, directory: str, step: int, records: dict[int, bytes]) -> bool:
+        """Write the records of a step, and return False if the storage has failed."""
+        rank = self._rank
+        for num_sections, data in records.items():
+            record = record_of(data)  # an older one may belong to a rank that this process has had
+            owner = record.rank if record.layout == self._layout else rank
+            try:
+                disk.write_record(directory, step, owner, data, num_sections)
+            except OSError as error:
+                if not disk.is_superseded(directory, step, num_sections):
+                    self._note(f"rank {rank} cannot write to the checkpoint directory: {error}")
+                return False
+        return True
+
+
+def is_comparison_due(step: int) -> bool:
+    """Return whether the ranks compare their values after this number of steps."""
+    return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
+
+
+def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:
+    """Return the keys of the values that differ between these summaries, or have done so before."""
+    complete = [its.checksums for its in summaries if its.checksums is not None]
+    variants = {item for its in summaries for item in its.buffers.items()}
+    buffers = Counter(key for key, _ in variants)
+    return frozenset[str]().union(
+        (key for key, num_variants in buffers.items() if num_variants > 1),
+        *(its.differing for its in summaries),
+        (key for its in complete for key, _ in its.items() ^ complete[0].items()),
+    )
+
+
+def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:
+    """Return the values that the reference has changed late in the step, and that a rank that is
+    behind did not have in common with it before."""
+    own = with_generators(record.generators, record.values)
+    earlier = {} if record.is_complete else reference.earlier
+    known = earlier.keys() - record.lost
+    return {key for key in known if zlib.crc32(own.get(key, b"")) not in earlier[key]}
+
+
+def _in_common(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> set[str]:
+    """Return the values that a rank that is behind takes from the reference."""
+    return {*reference.earlier, *record.lost} - differing - _diverged(record, reference)
+
+
+def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> RankRecord:
+    """Return the record of a rank that is behind, with what it would have computed in the rest of
+    the step, as far as this is known."""
+    own = with_generators(record.generators, record.values)
+    theirs = with_generators(reference.generators, reference.values)
+    for key in _in_common(record, reference, differing):
+        own.pop(key, None)
+        own.update({key: theirs[key]} if key in theirs else {})
+    generators = Generators(*map(own.pop, GENERATOR_KEYS))
+    early = {"epoch_start": record.epoch_start, "of_loaders": record.of_loaders}
+    return replace(reference, generators=generators, values=own, **early)
+
+
+def _watchers_in(fields: Fields) -> list[Attributes]:
+    metrics = fields.metrics.values() if isinstance(fields, ModuleAttributes) else ()
+    return [fields, *metrics] if isinstance(fields, Attributes) else []
+
+
+def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Return the items that belong to one object, by field."""
+    prefix = f"{name}."
+    return {
+        key[len(prefix) :]: value
+        for key, value in by_key.items()
+        if key == name or key.startswith(prefix)
+    }
+
+
+def _without_buffers(values: Values) -> Values:
+    return {key: data for key, data in values.items() if not key.startswith(PREFIX)}
+
+
+def _listed(items: Iterable[Any]) -> str:
+    # The name of a field of `ModuleBuffers` ends with a checksum.
+    names = list(dict.fromkeys(str(item).partition(" #")[0] for item in sorted(items)))
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more

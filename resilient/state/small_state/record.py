@@ -1,0 +1,338 @@
+"""The record with the small state of one rank, and its bytes; see rank_state.py.
+
+A step must not wait for a device, but some values are only there. So the host makes a `Draft` of
+the record, in which each of them is a *hole*: a copy of its bytes on the device. The encoded draft
+is the *head* of the record, and the bytes of all holes are its *tail*. The device brings the tail
+to the host by itself; see record_writer.py.
+
+**Whatever depends on a hole is decided by the reader,** in `record_from`. So a record is the same
+whether its writer has waited or not, and also if its writer is dead. A draft without holes becomes
+a record at once, which is always so on CPUs. Checkpoints have only such records.
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+from msgspec.structs import replace
+from torch import Tensor
+
+from resilient.errors import CheckpointCorrupt
+from resilient.state.encoding import Node, encode, open_node_of
+from resilient.state.fingerprint import digest_of
+from resilient.state.manifest import Metadata
+from resilient.state.objects.optimizers import DeviceNumbers
+from resilient.state.objects.plain import MAX_SMALL_BYTES
+from resilient.state.objects.values import pack_small
+from resilient.state.small_state.gradients import OpenWitnesses
+from resilient.state.small_state.left_out import Unsaved
+from resilient.state.small_state.partial_loads import PartSums
+from resilient.state.small_state.rng import Generators
+
+_DRAFT = b"\xc1"  # begins a head. MessagePack never uses this byte.
+_HEAD = struct.Struct("<cQ")  # `_DRAFT`, and the length of the encoded draft
+_HOLE = struct.Struct("<QQ")  # its start and its end in the tail
+_MAX_REPEATED_BYTES = 1 << 14  # a smaller hole is copied again, which needs no further kernel
+
+Values = dict[str, bytes]
+"""Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
+record, because it is large or begins again."""
+
+
+class EpochStart(msgspec.Struct, frozen=True, array_like=True):
+    """The small state with which the current epoch began.
+
+    Attributes:
+        step: the number of committed steps at that time.
+        generators: only those from which the code before the batches has drawn numbers.
+        schedules: see `ProtectedObjects.read_schedules`, with the tensors.
+        peeks: the places at which this code has read a batch without training on it.
+        rates: the hyperparameters that this code has set; see settings.py.
+    """
+
+    step: int
+    generators: Generators
+    values: Values
+    schedules: bytes
+    peeks: tuple[str, ...] = ()
+    rates: Values = {}
+
+
+class StateDigest(NamedTuple):
+    """A number for the large tensors of a rank, after a step and some sections."""
+
+    step: int
+    num_sections: int
+    value: int
+
+
+class RankRecord(msgspec.Struct, frozen=True, array_like=True):
+    """The small state of one rank, after or within a step.
+
+    Attributes:
+        layout: the sizes of the mesh; see `Mesh`.
+        differing: the keys of the values that have differed between the ranks.
+        is_complete: False: the rank was still in the step.
+        earlier: for each value or generator that has changed after the vote of the rank, the
+            checksum that it had before. An incomplete record has the keys of the step before.
+        num_sections: the number of sections that the rank has ended after the step.
+        epoch_start: None outside of the batches of `job.epochs`.
+        rank: the place on this mesh for which the record was made.
+        generation: the generation that has made or restored the record.
+        of_loaders: `Hooks.own_state` of each protected loader.
+        digests: of the state that replicas have in common, in the last two versions; see
+            committed_step/replicas.py.
+        unsaved: see left_out.py.
+        part_sums: see partial_loads.py. Only the rank that has made these values has them.
+        lost: the values that were still on the device when this record left; see `outline_of`.
+    """
+
+    generators: Generators = Generators()
+    values: Values = {}
+    layout: tuple[int, ...] = ()
+    differing: frozenset[str] = frozenset()
+    is_complete: bool = True
+    earlier: dict[str, list[int]] = {}
+    num_sections: int = 0
+    epoch_start: EpochStart | None = None
+    rank: int = 0
+    generation: int = -1
+    of_loaders: Values = {}
+    digests: tuple[StateDigest, ...] = ()
+    unsaved: Unsaved = Unsaved()
+    part_sums: PartSums = {}
+    lost: frozenset[str] = frozenset()
+
+    @property
+    def version(self) -> tuple[int, int, bool, bool]:
+        """A key that is larger for the newer one of two records of the same rank and step."""
+        return self.num_sections, self.generation, self.is_complete, not self.lost
+
+
+# ---------------------------------------------------------------- drafts
+
+
+class OpenValue(msgspec.Struct, frozen=True, array_like=True, eq=False):
+    """A field with holes.
+
+    Attributes:
+        node: its encoding is the value in the record.
+        only_if: the record has this field only if these two have different bytes.
+    """
+
+    node: Node
+    only_if: tuple[Any, Any] | None = None
+
+
+OpenValues = dict[str, bytes | OpenValue]
+
+
+class Draft(msgspec.Struct, frozen=True, array_like=True):
+    """A record with holes.
+
+    Attributes:
+        record: all that the host knows. It has b"" for each of the open `values`.
+        compared: the values before the vote and at the commit, for the rest of `record.earlier`.
+        digests: these follow those of `record`. Each has pieces of bytes in place of its value.
+        numbers: they belong to the metadata of the commit, and only travel with the record.
+        witnesses: further paths for `record.unsaved.gradients`.
+    """
+
+    record: RankRecord = RankRecord()
+    values: dict[str, OpenValue] = {}
+    compared: tuple[OpenValues, OpenValues] = ({}, {})
+    digests: tuple[tuple[int, int, list[Any]], ...] = ()
+    numbers: DeviceNumbers = []
+    witnesses: OpenWitnesses = []
+
+    @property
+    def has_holes(self) -> bool:
+        kinds = {type(piece) for _, _, pieces in self.digests for piece in pieces}
+        return bool(
+            self.values or any(self.compared) or self.numbers or self.witnesses or kinds - {bytes}
+        )
+
+    @property
+    def all_values(self) -> OpenValues:
+        return {**self.record.values, **self.values}
+
+
+def open_value_of(plain: Any, path: str) -> bytes | OpenValue:
+    """Return the same as `dump` for a field, but leave holes for its tensors on a device."""
+    if (packed := pack_small(plain, path, MAX_SMALL_BYTES)) is None:
+        return b""
+    node = [packed[0], list(map(open_node_of, packed[1]))]
+    return encode(node) if all(tensor.is_cpu for tensor in packed[1]) else OpenValue(node)
+
+
+def draft_of(record: RankRecord, values: Mapping[str, bytes | OpenValue]) -> Draft:
+    """Return the draft for a record with these values."""
+    known = {key: value if isinstance(value, bytes) else b"" for key, value in values.items()}
+    holes = {key: value for key, value in values.items() if isinstance(value, OpenValue)}
+    return Draft(replace(record, values=known), holes)
+
+
+def with_changes(draft: Draft, before: Draft) -> Draft:
+    """Return the draft of a commit with its changes since the draft before the vote."""
+    old, new = (with_generators(one.record.generators, one.all_values) for one in (before, draft))
+    keys = [key for key in before.values | draft.values if old.get(key) is not new.get(key)]
+    first, last = ({key: one.pop(key) for key in keys if key in one} for one in (old, new))
+    record = replace(draft.record, earlier=_changes(old, new))
+    return replace(draft, record=record, compared=(first, last))
+
+
+def changed_keys_of(draft: Draft) -> tuple[OpenValues, OpenValues]:
+    """Return a `compared` for the next incomplete record, whose reader needs only the keys.
+
+    The device compares the larger buffers, so that one byte takes the place of both values.
+    """
+    first, last = map(dict, draft.compared)
+    for key in first.keys() & last.keys():
+        old, new = _only_hole_of(first[key]), _only_hole_of(last[key])
+        if old is None or new is None or (old.shape, old.device) != (new.shape, new.device):
+            continue
+        if old is new:  # the old value of a constant buffer
+            del first[key], last[key]
+        elif old.nbytes > _MAX_REPEATED_BYTES:
+            has_changed = (old != new).any(0, keepdim=True).view(torch.uint8)
+            first[key], last[key] = encode(b"\0"), OpenValue(has_changed)
+    return first, last
+
+
+def _only_hole_of(value: bytes | OpenValue) -> Tensor | None:
+    hole = value.node[0] if isinstance(value, OpenValue) else None
+    return hole if isinstance(hole, Tensor) else None
+
+
+def with_digest(draft: Draft, step: int, pieces: list[Any]) -> Draft:
+    """Return a complete draft with the digest of its own version, from these bytes and holes."""
+    return replace(draft, digests=(*draft.digests[-1:], (step, draft.record.num_sections, pieces)))
+
+
+def outline_of(draft: Draft, before: RankRecord | None = None) -> RankRecord:
+    """Return what is known of an incomplete record before its tail has arrived.
+
+    Args:
+        before: the complete record of the step before, if that has arrived.
+    """
+    known, lost = before or draft.record, frozenset(draft.values)
+    return replace(draft.record, earlier=known.earlier, digests=known.digests, lost=lost)
+
+
+def record_from(draft: Draft) -> RankRecord:
+    """Return the record for a draft that has bytes in place of all holes."""
+    record = draft.record
+    if paths := [path for some, flag in draft.witnesses if any(flag) for path in some]:
+        gradients = tuple(sorted([*record.unsaved.gradients, *paths]))
+        record = replace(record, unsaved=record.unsaved._replace(gradients=gradients))
+    if not (draft.values or any(draft.compared) or draft.digests):
+        return record
+    new = (StateDigest(s, n, digest_of(b"".join(pieces))) for s, n, pieces in draft.digests)
+    return replace(
+        record,
+        values=closed_values(draft.all_values),
+        earlier=record.earlier | _changes(*map(closed_values, draft.compared)),
+        digests=(*record.digests, *new)[-2:],
+    )
+
+
+def closed_values(values: OpenValues) -> Values:
+    """Return the encoded fields for values that have bytes in place of all holes."""
+    return {
+        key: value if isinstance(value, bytes) else encode(value.node)
+        for key, value in values.items()
+        if isinstance(value, bytes) or not value.only_if or value.only_if[0] != value.only_if[1]
+    }
+
+
+def _changes(old: Values, new: Values) -> dict[str, list[int]]:
+    return {k: [zlib.crc32(old.get(k, b""))] for k in old | new if old.get(k) != new.get(k)}
+
+
+GENERATOR_KEYS = tuple(f".{name}" for name in Generators._fields)
+
+
+def with_generators(generators: Generators, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values together with one for each generator."""
+    return dict(zip(GENERATOR_KEYS, generators, strict=True), **values)
+
+
+# ---------------------------------------------------------------- bytes
+
+_decoder = msgspec.msgpack.Decoder(RankRecord)
+
+
+def head_and_tail(draft: Draft) -> tuple[bytes, Tensor]:
+    """Encode a draft with holes. The tail stays on the device, and has whole words."""
+    holes: list[Tensor] = []
+    places: dict[int, msgspec.msgpack.Ext] = {}
+    size = 0
+
+    def place_of(hole: Tensor) -> msgspec.msgpack.Ext:
+        nonlocal size
+        if id(hole) not in places:
+            places[id(hole)] = msgspec.msgpack.Ext(0, _HOLE.pack(size, size + hole.nbytes))
+            holes.append(hole)
+            size += hole.nbytes
+        return places[id(hole)]
+
+    body = encode(draft, place_of)
+    if len(set(map(Tensor.get_device, holes))) > 1:
+        holes = [hole.to(holes[0].device) for hole in holes]
+    if size % 8 or not size:
+        holes.append(holes[0].new_zeros(8 - size % 8))
+    return _HEAD.pack(_DRAFT, len(body)) + body, torch.cat(holes)
+
+
+def draft_in(data: bytes, *, needs_tail: bool = True) -> Draft:
+    """Return the draft in the bytes of a record, with bytes in place of its holes.
+
+    Raises:
+        CheckpointCorrupt: they are not a record.
+    """
+
+    def fill(_: int, place: memoryview) -> bytes:
+        start, end = _HOLE.unpack(place)
+        if needs_tail and tail + end > len(data):
+            raise msgspec.DecodeError("its tail is missing")
+        return data[tail + start : tail + end]
+
+    try:
+        if not data.startswith(_DRAFT):
+            return Draft(_decoder.decode(data))
+        tail = _HEAD.size + _HEAD.unpack_from(data)[1]
+        return msgspec.msgpack.decode(data[_HEAD.size : tail], type=Draft, ext_hook=fill)
+    except (msgspec.MsgspecError, struct.error) as error:
+        raise CheckpointCorrupt(f"the state of a rank cannot be read: {error}") from None
+
+
+def record_of(data: bytes) -> RankRecord:
+    """Return the record with these bytes; see `draft_in`."""
+    return record_from(draft_in(data))
+
+
+def num_sections_in(metadata: Metadata) -> int:
+    """Return the number of sections after the step that a state includes."""
+    return draft_in(metadata.record, needs_tail=False).record.num_sections
+
+
+def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
+    """Return the first of these records for each number of sections, without a tail."""
+    return {one.num_sections: encode(one) for one in map(record_of, reversed(list(records)))}
+
+
+def with_values_of(record: bytes, earlier: bytes) -> bytes:
+    """Return a record with the generators and the values of an earlier one."""
+    new, old = record_of(record), record_of(earlier)
+    new = replace(new, generators=old.generators, values=old.values, part_sums=old.part_sums)
+    return encode(new)
+
+
+def without_generators(record: bytes) -> bytes:
+    """Return a record for a rank whose generators must get a new seed."""
+    return encode(replace(record_of(record), generators=Generators(), of_loaders={}))
