@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
+import os
+import re
+import resource
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +18,9 @@ _CGROUP = Path("/sys/fs/cgroup")
 SHARE_FOR_A_WHILE = 0.5
 """The largest part of the free memory that a copy may take if the budget of the node does not know
 it. These are the result of a training, and the state for a new process."""
+
+_M_ARENA_MAX = -8
+_LIMIT_FOR_A_HEAP = 4 << 30  # a heap of a thread has 64 MiB of addresses
 
 
 def free_memory_bytes() -> int:
@@ -44,6 +51,26 @@ def private_bytes(pid: int | str = "self") -> int:
         _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
         return (resident - shared) * mmap.PAGESIZE
     return 0
+
+
+def address_limit_and_peak() -> tuple[int, int] | None:
+    """Return `ulimit -v` in bytes, and the most addresses that this process has had. None: there is
+    no limit, or /proc does not show the peak."""
+    if (limit := resource.getrlimit(resource.RLIMIT_AS)[0]) != resource.RLIM_INFINITY:
+        with suppress(OSError):
+            if peak := re.search(r"VmPeak:\s*(\d+)", Path("/proc/self/status").read_text()):
+                return limit, int(peak[1]) << 10
+    return None
+
+
+def save_addresses() -> None:
+    """Under `ulimit -v`, let the threads share the heaps of glibc, also in forked processes.
+
+    Each thread would otherwise reserve a heap of its own, and the runtime has many idle ones.
+    """
+    if (found := address_limit_and_peak()) and "MALLOC_ARENA_MAX" not in os.environ:
+        with suppress(OSError, AttributeError):  # there is no glibc
+            ctypes.CDLL("libc.so.6").mallopt(_M_ARENA_MAX, max(found[0] // _LIMIT_FOR_A_HEAP, 1))
 
 
 def _cached(path: Path, prefix: str) -> int:

@@ -28,9 +28,10 @@ _MEMORY = 2
 memory for a context, for a library, or pinned memory."""
 _MEMORY_OF_LIBRARY = re.compile(
     r"Cuda failure .*out of memory|Failed to CUDA (host )?[cm]?alloc|_ALLOC(ATION)?_FAILED"
+    r"|DefaultCPUAllocator: can't allocate memory"
 )
 """NCCL, cuBLAS and cuDNN allocate memory themselves. If they get none, only the text of torch's
-error says so."""
+error says so. The same holds for torch's allocator of host memory."""
 _CONTEXT = frozenset({700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 999})
 """CUDA errors after which every later call fails, such as an illegal address or a device-side
 assert. Errors that only refuse one call (708, 720) are not among them."""

@@ -24,7 +24,8 @@ worker is killed while it writes, only this write is lost.
 
 The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
 state/small_state/record_writer.py. Such an area has the ticket, the tail, and then the worker's
-bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the tail.**
+bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the
+tail.**
 
 `pin` keeps the state of a step that is in a memory checkpoint for longer.
 """

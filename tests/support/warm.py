@@ -89,7 +89,7 @@ class WarmServer:
 
         fds: the stdout and the stderr of the process. Any further descriptors are passed to the
         function after `arguments`.
-        env: RLIMIT_FSIZE and RLIMIT_NOFILE also set these soft limits.
+        env: a name such as RLIMIT_NOFILE also sets this soft limit.
         """
         emulator_settings = {k: v for k, v in os.environ.items() if k.startswith("EMULATOR_")}
         if "EMULATOR_DIR" in emulator_settings:  # the limit that most hosts with GPUs have

@@ -181,7 +181,7 @@ def _set_up_child(request: dict[str, Any], fds: list[int]) -> Call:
         os.close(fd)
     os.setsid()
     resource.setrlimit(MARK_LIMIT, (request["mark"], resource.RLIM_INFINITY))
-    for name in request["env"].keys() & {"RLIMIT_FSIZE", "RLIMIT_NOFILE"}:  # as `ulimit -S` does
+    for name in [its for its in request["env"] if its.startswith("RLIMIT_")]:  # as `ulimit -S` does
         kind = getattr(resource, name)
         resource.setrlimit(kind, (int(request["env"][name]), resource.getrlimit(kind)[1]))
     os.chdir(request["cwd"])

@@ -366,7 +366,7 @@ def _test_link(store: dist.Store, place: _Place, device: torch.device) -> Iterat
     except (dist.DistNetworkError, dist.DistStoreError):
         raise  # these are errors of the store
     except RuntimeError as error:
-        if harm_of(error, None) is Harm.MEMORY or "can't allocate memory" in str(error):
+        if harm_of(error, None) is Harm.MEMORY:
             raise
         yield _Finding(_describe(error))
 

@@ -54,6 +54,7 @@ import psutil
 
 from resilient.code.loading import CODE
 from resilient.errors import ConfigError
+from resilient.host_memory import save_addresses
 from resilient.imports import import_all, with_group_functions
 from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
@@ -335,6 +336,7 @@ def _run(channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bo
         if agent_pid == 1:  # the workers must not inherit the handler that `cli.main` has set
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         allow_many_files()
+        save_addresses()
         zygote = _Zygote(channel, launch, agent_pid, is_first)
         if not is_first:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)

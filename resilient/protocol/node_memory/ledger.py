@@ -73,6 +73,10 @@ class Ledger:
         """Note that the training has made its first steps."""
         self._words[_HAS_TRAINED] = True
 
+    @property
+    def has_trained(self) -> bool:
+        return bool(self._words[_HAS_TRAINED])
+
     def _length(self, start: int) -> int:
         return -(-len(self._words[start : start + MAX_SLOTS].tobytes().rstrip(b"\0")) // 8)
 
@@ -88,7 +92,7 @@ class Ledger:
                 wishes[use] = {slot: max(its, words[_TAKEN + slot]) for slot, its in sizes.items()}
         if num_bytes := words[_SPARES_WISHED]:
             wishes[Use.SPARES] = {_NO_SLOT: num_bytes}
-        return wishes, Room(words[_LIMIT], words[_LEFT], bool(words[_HAS_TRAINED]))
+        return wishes, Room(words[_LIMIT], words[_LEFT], self.has_trained)
 
     # ------------------------------------------------------------ the answers
 

@@ -41,9 +41,10 @@ from msgspec.structs import astuple, replace
 from torch import Tensor
 
 from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.host_memory import address_limit_and_peak
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
-from resilient.protocol.node_memory.budget import Use
+from resilient.protocol.node_memory.budget import Room, Use
 from resilient.protocol.node_memory.checkpoints import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
@@ -594,6 +595,8 @@ class MemoryCheckpoints:
             self._status = _READY
         elif Use.OWN in self._memory.ledger.refused():  # the agent tells the user
             self._status = _IMPOSSIBLE
+        elif not self._memory.ledger.has_trained and self._lacks_addresses(self._role.own):
+            self._status = _IMPOSSIBLE  # for now
         elif self._num_bytes < _SMALL_BYTES:
             self._reserve_pair(self._num_bytes)
         else:  # this takes about 1 s for each GiB
@@ -602,6 +605,15 @@ class MemoryCheckpoints:
             self._reserving = start_thread(
                 "resilient-reserve", self._reserve_pair, self._num_bytes, daemon=False
             )
+
+    def _lacks_addresses(self, slots: range, num_bytes: int = 0) -> bool:
+        """Return whether `ulimit -v` leaves no room to map these slots, and one for a restore."""
+        if (found := address_limit_and_peak()) is None:
+            return False
+        limit_bytes, peak_bytes = found
+        peak_bytes -= sum(self._slots[slot].flat.numel() for slot in self._slots.keys() & slots)
+        room = Room(limit_bytes, limit_bytes - peak_bytes, self._memory.ledger.has_trained)
+        return (len(slots) + 1) * (num_bytes or self._num_bytes) > room.budget_bytes
 
     def _is_reserving(self) -> bool:
         return self._reserving is not None and self._reserving.is_alive()
@@ -643,6 +655,8 @@ class MemoryCheckpoints:
         """Reserve and map slots that the budget allows. Return the reason for a failure, or ""."""
         if self._role.num_pairs > MAX_SHARDS:
             return f"this node has more than {MAX_SHARDS} shards"
+        if self._lacks_addresses(slots, num_bytes):
+            return f"`ulimit -v` leaves no room for copies of {num_bytes >> 20} MiB"
         num_bytes += _SPARE_BYTES
         try:
             self._unmap(slots)

@@ -10,6 +10,7 @@ import pytest
 
 from resilient.host_memory import memory_cgroups
 from tests.components.state.writing import scan
+from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
 STATE_MIB = 128
@@ -124,3 +125,45 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
     first, *_ = (line for line in run.stderr.splitlines() if "no memory for" in line)
     assert "no memory for spares" in first and "keeps memory checkpoints" in first
     assert run.effects("KillWorker")[0]["reason"] == "its node has no memory for it"
+
+
+ADDRESS_SCRIPT = """
+import re, sys, torch, torch.distributed as dist, resilient
+from pathlib import Path
+
+def train(job):
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(8)))
+    model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    if job:
+        job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step if job else 0, 14):
+        (loss := model(torch.full((1024,), step + 1.0)).square().mean()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if job:
+            job.commit()
+    if dist.get_rank() == 0:
+        print(loss.item().hex(), re.search(r"VmPeak:.*", Path("/proc/self/status").read_text())[0])
+
+if "plain" in sys.argv:
+    dist.init_process_group("gloo")
+    train(None)
+    dist.destroy_process_group()
+else:
+    resilient.train(train)()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_limit_on_the_addresses_that_torchrun_fits_into_does_no_harm(launcher):
+    script = launcher.script(ADDRESS_SCRIPT)
+    loss, _, peak_kib, _ = torchrun(script, "plain").split()
+    env = {"RLIMIT_AS": str(int(1.05 * 1024 * int(peak_kib)))}
+    run = launcher(
+        "--standalone", "--nproc-per-node=2", "--inject=kill:rank=1,step=9", script, env=env
+    )
+    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 2, run.stderr
+    assert run.stdout.split()[0] == loss
