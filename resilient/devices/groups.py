@@ -85,6 +85,8 @@ def note_timeout(
     backend: Any = None, init_method: Any = None, timeout: Any = None, *args: Any, **kwargs: Any
 ) -> None:
     """Replaces `init_process_group`."""
+    if kwargs.get("device_id") is not None:
+        nccl.connect_at_once()
     timeouts.note(timeout)
 
 

@@ -130,6 +130,16 @@ unconfirmed: set[StorageWeakRef] = set()
 """The storages on the device that these methods were given since the last vote. Neither the
 version counters of the tensors nor, for single messages, the counters of NCCL show this."""
 _num_noted = 0
+_connects_at_once = False
+
+
+def connect_at_once() -> None:
+    """Let no group wait for its first use, as `init_process_group(device_id=...)` would.
+
+    A script may rely on this, and begin with a batch of messages between only some of the ranks.
+    """
+    global _connects_at_once
+    _connects_at_once = True
 
 
 def set_up(names: Iterable[str] = SETTINGS) -> None:
@@ -400,7 +410,7 @@ def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
     # A single rank waits for nobody. With a bound device, torch has created the communicator.
     elif isinstance(backend, _OLD) and group.size() > 1 and not is_bound:
         has_hooks = hasattr(group, "register_pre_hook")  # since torch 2.14
-        if has_hooks and not _CONNECTED_AT_ONCE.search(group.group_desc):
+        if has_hooks and not _connects_at_once and not _CONNECTED_AT_ONCE.search(group.group_desc):
             group.register_pre_hook(_HOOK_ID, _FirstUse(group, device).connect)
         else:
             backend.eager_connect_single_device(device)

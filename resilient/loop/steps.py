@@ -353,7 +353,7 @@ class Steps:
         evaluation, and is interrupted after the commit.
         """
         is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
-        if not is_uncommitted or self._protected.memory.is_on:
+        if not is_uncommitted or self._protected.memory.is_reliable:
             self.check()
 
     def reached(self, point: str) -> None:

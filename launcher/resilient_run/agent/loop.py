@@ -636,7 +636,9 @@ class Agent:
 
     def _newest_step(self) -> int | None:
         """Return the newest step of any script on this node, or None if it has no ranks."""
-        return max(self.pool.describe()["steps"].values(), default=None)
+        steps = self.pool.describe()["steps"].values()
+        # Dead ranks keep the driver busy, too.
+        return max(steps, default=0 if self._has_ranks() else None)
 
     def _is_idle(self) -> bool:
         """Return whether this is a standby node whose GPUs are free. A worker that has had a rank

@@ -272,6 +272,7 @@ class NodeMemory(RegionFiles):
         """Begin a generation. The agent calls this before any rank enters it."""
         self._words[_GENERATION] = generation
         self._words[_STALLED_NS] = self._words[_INTERVAL] = 0
+        self.ledger.note_recovery()
 
     def request_sending(self, checkpoint: MemoryCheckpoint) -> None:
         """Have the writer process send a checkpoint to the next node, once it is complete."""

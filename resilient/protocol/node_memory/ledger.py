@@ -22,7 +22,8 @@ MAX_SLOTS = 640
 _OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DISK
 _NO_SLOT = -1  # for the spares
 # Single words are followed by arrays, which have one entry for each slot.
-_LIMIT, _LEFT, _HAS_TRAINED, _IS_SHORT, _SPARES_WISHED, _SPARES_TAKEN, _TAKEN = range(7)
+_LIMIT, _LEFT, _LEFT_BEFORE_RECOVERY, _HAS_TRAINED, _IS_SHORT = range(5)
+_SPARES_WISHED, _SPARES_TAKEN, _TAKEN = range(5, 8)
 _WISHED = {use: _TAKEN + (1 + index) * MAX_SLOTS for index, use in enumerate(_OF_SLOTS)}
 NUM_WORDS = _TAKEN + (1 + len(_OF_SLOTS)) * MAX_SLOTS
 
@@ -70,8 +71,17 @@ class Ledger:
         return self._words[_SPARES_TAKEN] + sum(self._array(_TAKEN).values())
 
     def note_training(self) -> None:
-        """Note that the training has made its first steps."""
-        self._words[_HAS_TRAINED] = True
+        """Note that the training has made the first steps of its generation."""
+        words = self._words
+        words[_HAS_TRAINED] = True
+        if before_bytes := words[_LEFT_BEFORE_RECOVERY]:
+            words[_LEFT], words[_LEFT_BEFORE_RECOVERY] = before_bytes, 0
+
+    def note_recovery(self) -> None:
+        """Let the measurements count only until `note_training`. A recovery takes memory for a
+        while, such as that of a second process, and this must not cost the copies for ever."""
+        if self.has_trained and not self._words[_LEFT_BEFORE_RECOVERY]:
+            self._words[_LEFT_BEFORE_RECOVERY] = self._words[_LEFT]
 
     @property
     def has_trained(self) -> bool:
@@ -105,8 +115,14 @@ class Ledger:
             if not words[_LIMIT] or left_bytes < words[_LEFT]:
                 words[_LEFT], words[_LIMIT] = left_bytes, limit_bytes
         wishes, room = self.read()
-        refused = frozenset(wishes) - retain(wishes, room)
-        words[_IS_SHORT] = bool(refused - {Use.SPARES})
+        kept = retain(wishes, room)
+        refused = frozenset(wishes) - kept
+        # A use that may not grow keeps what it has, if this fits. Otherwise it gives up everything.
+        sizes = self._array(_TAKEN)
+        for use in kept:
+            sizes.update(wishes[use])
+        is_over = sum(sizes.values()) > room.budget_bytes
+        words[_IS_SHORT] = bool(refused - {Use.SPARES}) and (is_over or self.is_short)
         return refused
 
     @property

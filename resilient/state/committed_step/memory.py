@@ -40,6 +40,12 @@ class MemorySaver:
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.is_on
 
+    @property
+    def is_reliable(self) -> bool:
+        """Whether they are on, and this node has not given them up. The ranks may differ."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.is_on and not checkpoints.is_given_up
+
     def is_due(self, step: int) -> bool:
         """Return whether `checkpoint` may copy this step. The answer is the same on all ranks."""
         checkpoints = self._context.memory_checkpoints

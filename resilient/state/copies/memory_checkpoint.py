@@ -403,6 +403,11 @@ class MemoryCheckpoints:
         self._has_checkpoint = self.is_on and (self._has_checkpoint or bool(self.steps()))
         return self._has_checkpoint
 
+    @property
+    def is_given_up(self) -> bool:
+        """Whether this node has freed its checkpoints. The other nodes may not know this yet."""
+        return self._memory.ledger.is_short and not self.steps()
+
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
         return step >= self._due
@@ -429,7 +434,9 @@ class MemoryCheckpoints:
         """
         self._num_bytes = max(num_bytes + _SPARE_BYTES, self._num_bytes_refused)
         self._wish()
-        if self._slots:
+        if step >= self._first_step + MIN_INTERVAL:
+            self._memory.ledger.note_training()
+        if self._slots or self._status == _IMPOSSIBLE:
             self._prepare()
         last_step, last_s = self._agreed
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
@@ -479,8 +486,6 @@ class MemoryCheckpoints:
             of_all: the combination of the results of `report` on all ranks.
             is_extra: write one if possible, even if it is not time. The next one does not move.
         """
-        if step >= self._first_step + MIN_INTERVAL:
-            self._memory.ledger.note_training()
         if self._role.pair is not None:
             self._prepare()
         else:
@@ -681,8 +686,7 @@ class MemoryCheckpoints:
             return
         self._has_checkpoint, surplus = False, memory.ledger.surplus()
         if own := surplus & {*role.own, *role.disk}:
-            self._unmap(own)
-            memory.free(own)
+            self._give_up(own)
             if not own.isdisjoint(role.own):
                 self._status = _IMPOSSIBLE
         if role.pair == 0 and surplus:
@@ -690,6 +694,23 @@ class MemoryCheckpoints:
                 memory.erase(slot)  # the writer process frees it
             memory.free(surplus - role.used)  # those of another mesh
             memory.ledger.forget_except(role.used)
+
+    def _give_up(self, slots: set[int]) -> None:
+        """Free these slots. Large ones take seconds, in which the training goes on."""
+
+        def free() -> None:
+            while mapped:
+                mapped.pop().close()
+            self._memory.free(slots)
+
+        self._wait_copied()
+        for slot in slots:
+            self._memory.erase(slot)
+        mapped = [self._slots.pop(slot) for slot in self._slots.keys() & slots]
+        if self._num_bytes < _SMALL_BYTES:
+            free()
+        else:
+            self._reserving = start_thread("resilient-free", free, daemon=False)
 
     def _wait_reserved(self) -> None:
         if thread := self._reserving:

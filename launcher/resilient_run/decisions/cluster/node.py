@@ -1034,7 +1034,7 @@ def _kill_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Result
     kills: list[nm.NodeEffect] = [
         nm.CarryOut(ev.KillWorker(worker, "did not stop in time")) for worker in inside
     ]
-    by_s = now_s + state.config.interrupt_timeout_s
+    by_s = now_s + state.footprint.end_s(state.config.interrupt_timeout_s)
     why = "killing workers that do not leave the generation"
     return state.with_fence(kill_s=by_s, has_killed=True), kills, why
 
@@ -1050,7 +1050,7 @@ def _stop_if_asked(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Resu
     asked = state.stop.asked
     if asked is None:
         return None
-    half_s, end_s, last_s = _stop_times(state.config, asked)
+    half_s, end_s, last_s = _stop_times(state, asked)
     if now_s >= last_s:
         return _end_as_asked(state, asked, ", and no leader has answered")
     if now_s < half_s or state.lease.ends_s is None:
@@ -1075,11 +1075,12 @@ def _stop_if_asked(state: NodeState, event: nm.NodeEvent, now_s: float) -> _Resu
     return _end_as_asked(state, asked, ", and the rendezvous cannot be reached")
 
 
-def _stop_times(config: NodeConfig, asked: StopRequest) -> tuple[float, float, float]:
+def _stop_times(state: NodeState, asked: StopRequest) -> tuple[float, float, float]:
     """Return three times: when half of the remaining grace period is over, when this period ends,
     and by when a leader has killed all workers that were left."""
-    end_s = asked.at_s + config.grace_s
-    return (asked.at_s + asked.spent_s + end_s) / 2, end_s, end_s + 2 * config.kill_timeout_s
+    end_s = asked.at_s + state.config.grace_s
+    kill_s = state.footprint.end_s(state.config.kill_timeout_s)
+    return (asked.at_s + asked.spent_s + end_s) / 2, end_s, end_s + 2 * kill_s
 
 
 def _has_lost_lease(state: NodeState, now_s: float) -> bool:
@@ -1218,7 +1219,7 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
         times.append(state.waits_s + state.config.give_up_s)
     times += [time for time in (state.outbox.gather_s, state.fence.kill_s) if time is not None]
     if state.stop.asked is not None:
-        times += _stop_times(state.config, state.stop.asked)
+        times += _stop_times(state, state.stop.asked)
     if state.stop.notice is not None:
         times.append(state.stop.notice.at_s + state.config.grace_s / 2)
     if state.attempts.due_s is not None:

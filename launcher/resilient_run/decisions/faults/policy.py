@@ -427,18 +427,19 @@ def has_other_cause(state: JobState) -> bool:
     return FaultKind.HUNG not in kinds and bool(kinds - {FaultKind.COLLECTIVE, FaultKind.SLOW})
 
 
-def may_have_victims(state: JobState) -> bool:
-    """Return whether the job has aborted collectives on devices, and knows why.
+def is_victim(state: JobState, rank: int | None) -> bool:
+    """Return whether a rank whose process is lost in an abort on devices is not to blame.
 
     An abort can crash or hang, and it leaves stale values, with which a kernel can fail. A process
     that is lost in this way is a *victim*. It counts neither against its slot nor against the
-    script. But if nothing explains a failed collective or a hang, this process may be the cause.
+    script. But it may be the cause of a hang or of a failed collective that no other rank explains.
     """
     if not state.footprint.has_device or state.waits_for(WaitKind.SAME_FAULT):
         return False
     kinds = {fault.kind for fault in state.recovery.faults}
     is_unclear = bool(kinds) and kinds <= {FaultKind.COLLECTIVE, FaultKind.HUNG}
-    return not is_unclear or bool(hangs.began(state.recovery.stacks))
+    began = hangs.began(state.recovery.stacks)
+    return rank not in began and (bool(began) or not is_unclear)
 
 
 def is_unexplained(state: JobState) -> bool:

@@ -107,7 +107,7 @@ from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, u
 from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import explain, may_have_victims, root_cause
+from resilient_run.decisions.faults.policy import explain, is_victim, root_cause
 from resilient_run.decisions.job import (
     anomalies,
     inspection,
@@ -641,8 +641,9 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
     # A new process counts no steps before its restore. Its error is the same as that of a survivor.
     assert draft.state.plan is not None
     step = max(event.step, draft.state.plan.resume_point.step)
-    is_after_abort = event.error.harm is Harm.CONTEXT and draft.state.phase is Phase.STOPPING
-    kind = FaultKind.VICTIM if is_after_abort and may_have_victims(draft.state) else event.kind
+    in_abort = event.error.harm is Harm.CONTEXT and draft.state.phase is Phase.STOPPING
+    is_innocent = in_abort and is_victim(draft.state, draft.state.rank_of(event.worker))
+    kind = FaultKind.VICTIM if is_innocent else event.kind
     draft.fault(kind, event.worker, step, error=event.error)
     if event.error.checkpoint is not None:
         _doubt_disk(draft, event.error.checkpoint)
@@ -720,9 +721,9 @@ def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     # If the coordinator has killed the process, its end is the consequence of a fault, and no new
     # fault.
     if not known.killed:
-        is_victim = event.in_abort and may_have_victims(draft.state)
+        is_innocent = event.in_abort and is_victim(draft.state, member.rank)
         draft.fault(
-            FaultKind.VICTIM if is_victim else FaultKind.DIED,
+            FaultKind.VICTIM if is_innocent else FaultKind.DIED,
             event.worker,
             event.step,
             began_s=draft.time_ago(event.age_s),

@@ -20,7 +20,8 @@ import torch
 from msgspec.structs import astuple
 
 from resilient.protocol.model import StateCopy, Version
-from resilient.protocol.node_memory.budget import Room
+from resilient.protocol.node_memory import ledger
+from resilient.protocol.node_memory.budget import Room, Use
 from resilient.protocol.node_memory.checkpoints import NodeMemory, is_received
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
@@ -510,7 +511,7 @@ def test_checkpoints_that_do_not_fit_at_the_start_begin_after_the_first_steps(bu
     ranks = ranks_at([(0, 0), (1, 1)])
     assert not agree(ranks, 0) and not agree(ranks, 0)
     assert not ranks[0].is_due(0) and not ranks[0].is_on, "the training does not wait for them"
-    assert next(step for step in range(1, 99) if ranks[0].is_due(step) and agree(ranks, step)) == 8
+    assert next(step for step in range(1, 99) if ranks[0].is_due(step) and agree(ranks, step)) == 4
     assert ranks[0].is_on and ranks[0].can_write
 
 
@@ -544,16 +545,16 @@ def test_checkpoints_continue_if_the_next_node_has_no_memory(budget):
 
 def test_a_slot_that_is_freed_during_its_transfer_becomes_no_checkpoint(budget):
     ring = Ring([0, 1])
-    receiver, ledger = peer_checkpoint.PeerReceiver(ring.memories[1]), ring.memories[1].ledger
+    receiver, facts = peer_checkpoint.PeerReceiver(ring.memories[1]), ring.memories[1].ledger
     (checkpoint,) = ring.memories[0].unsent()
     ours, theirs = socket.socketpair()
 
     class Squeezing(socket.socket):
         def sendall(self, data):
             if len(data) == 4:  # the checksum, which is right for all that has arrived
-                wait_until(lambda: ledger.taken_bytes(2) == checkpoint.num_bytes, "the last chunk")
+                wait_until(lambda: facts.taken_bytes(2) == checkpoint.num_bytes, "the last chunk")
                 budget.first_mib = 0
-                ledger.refused()
+                facts.refused()
                 receiver.keep_budget()
             super().sendall(data)
 
@@ -561,6 +562,32 @@ def test_a_slot_that_is_freed_during_its_transfer_becomes_no_checkpoint(budget):
     with Squeezing(fileno=ours.detach()) as connection, pytest.raises(ConnectionError):
         peer_checkpoint._send_once(ring.memories[0], checkpoint, connection)
     assert [its.slot for its in ring.memories[1].checkpoints()] == [0]
+
+
+def test_a_checkpoint_stays_if_only_a_larger_one_would_not_fit(budget):
+    checkpoints = ready(memory := NodeMemory.create())
+    begin(checkpoints, 10)
+    budget.mib = budget.first_mib = PAIR_MIB + 1
+    memory.ledger.wish(Use.OWN, range(2), PAIR_MIB << 20)
+    assert Use.OWN in memory.ledger.refused()
+    checkpoints.keep_budget(11)
+    assert (copied(checkpoints, 10)["a"] == 10).all()
+
+
+def test_only_the_peaks_of_the_training_shrink_the_budget_for_ever(monkeypatch):
+    memory = NodeMemory.create()
+
+    def left_after(*measurements: int) -> int:
+        for free_bytes in measurements:
+            monkeypatch.setattr(ledger, "total_and_free_bytes", lambda its=free_bytes: (100, its))
+            memory.ledger.refused()
+        memory.ledger.note_training()
+        return memory.ledger.read()[1].left_bytes
+
+    memory.enter(0)
+    assert left_after(90, 60, 80) == 60
+    memory.enter(1)
+    assert left_after(5) == 60 and left_after(50, 70) == 50
 
 
 def test_a_slot_stays_until_it_is_on_disk(budget):
