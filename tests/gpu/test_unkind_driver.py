@@ -27,10 +27,10 @@ def train(job):
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     if job:
         job.protect(model=model, optimizer=optimizer)
-    for step in range(job.step if job else 0, 12):
+    for step in range(job.step if job else 0, 14):
         stale = 1 << 40 if rank and "indices" in sys.argv else step % 10
         tokens = torch.full((4,), stale, device=device)
-        is_struck = job and job.generation < int(sys.argv[1]) and step == 7
+        is_struck = job and job.generation < int(sys.argv[1]) and step == 11
         arrived = [Path(f"{is_struck and job.generation}-{other}") for other in range(3)]
         if is_struck and rank == 0:
             wait_at_gate(lambda: all(map(Path.exists, arrived[1:])))
@@ -57,7 +57,7 @@ else:
 
 @pytest.fixture
 def struck(launch, launcher, references):
-    """Return a function that kills rank 0 at step 7, and checks the bits of plain torch."""
+    """Return a function that kills rank 0 at step 11, and checks the bits of plain torch."""
     script = launcher.script(SCRIPT)
 
     def plain(out) -> None:
@@ -85,25 +85,25 @@ def num_victims(run: Run) -> int:
 def test_stale_indices_cost_the_survivors_and_blame_nobody(struck):
     """Without the victims, the second time would be the same error of the script at one step."""
     run = struck("indices", num_kills=2, PYTORCH_CUDA_ALLOC_CONF="expandable_segments:True")
-    assert first_steps(run) == [0, 4, 4] and num_victims(run) == 4, run.text()
+    assert first_steps(run) == [0, 8, 8] and num_victims(run) == 4, run.text()
 
 
 @only_emulated
 @pytest.mark.parametrize("outcome", [slow("hangs"), "crashes"])
 def test_an_abort_that_fails_costs_only_the_steps_since_the_newest_copy(struck, outcome):
     run = struck("impatient", EMULATOR_ABORT_FAILS=str(1 + (outcome == "crashes")))
-    assert first_steps(run)[-1] == 4 and num_victims(run) == 2, run.text()
+    assert first_steps(run)[-1] == 8 and num_victims(run) == 2, run.text()
 
 
 @only_emulated
 @pytest.mark.slow
 def test_an_abort_that_takes_seconds_costs_no_survivor(struck):
     run = struck(EMULATOR_ABORT_MS="8000")
-    assert first_steps(run) == [0, 7] and "killing rank" not in run.stderr, run.text()
+    assert first_steps(run) == [0, 11] and "killing rank" not in run.stderr, run.text()
 
 
 @only_emulated
 @pytest.mark.parametrize("linger_s", [nightly(30), slow(8)])
 def test_a_replacement_waits_for_the_memory_of_the_killed_process(struck, linger_s):
     run = struck(EMULATOR_LINGER_MS=str(1000 * linger_s), EMULATOR_MEMORY_MIB="800")
-    assert first_steps(run) == [0, 7] and "waits up to 40 s" in run.stderr, run.text()
+    assert first_steps(run) == [0, 11] and "waits up to 40 s" in run.stderr, run.text()

@@ -583,9 +583,8 @@ class MemoryCheckpoints:
             return
         num_bytes = self._wished_bytes = self._num_bytes + _SPARE_BYTES
         ledger.forget_except(role.used)
-        received = filter(is_received, role.used)
-        received = (its for its in received if its // SLOTS_PER_SHARD % role.num_pairs == role.pair)
-        ledger.wish(Use.RECEIVED, received, num_bytes)
+        mine = (its for its in role.used if its // SLOTS_PER_SHARD % role.num_pairs == role.pair)
+        ledger.wish(Use.RECEIVED, filter(is_received, mine), num_bytes)
         ledger.wish(Use.OWN, role.own, num_bytes)
         if self._persists:
             ledger.wish(Use.DISK, role.disk[:1], num_bytes)

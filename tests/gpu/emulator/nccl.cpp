@@ -312,8 +312,9 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) {
 }
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
-  enum { ENDS, HANGS, CRASHES } outcome = decltype(outcome)(setting("EMULATOR_ABORT_FAILS", ENDS));
-  std::this_thread::sleep_for(std::chrono::milliseconds(setting("EMULATOR_ABORT_MS", 0)));
+  bool is_busy = comm->num_done != comm->num_launched;  // the reports are about such aborts
+  enum { ENDS, HANGS, CRASHES } outcome = decltype(outcome)(is_busy * setting("EMULATOR_ABORT_FAILS", 0));
+  std::this_thread::sleep_for(std::chrono::milliseconds(is_busy * setting("EMULATOR_ABORT_MS", 0)));
   comm->is_aborted = true;
   if (outcome == CRASHES) raise(SIGSEGV);
   while (outcome == HANGS) pause();
