@@ -31,7 +31,9 @@ class Outcome(NamedTuple):
     digests: dict[int, int]
 
 
-def run_in_cgroup(command: Sequence[str], out: Path, limit_bytes: int | None) -> Outcome:
+def run_in_cgroup(
+    command: Sequence[str], out: Path, limit_bytes: int | None, **env: str
+) -> Outcome:
     own = memory_cgroups()[0]
     limit, peak, events = (
         ("memory.max", "memory.peak", "memory.events")
@@ -43,7 +45,7 @@ def run_in_cgroup(command: Sequence[str], out: Path, limit_bytes: int | None) ->
         if limit_bytes:
             (group / limit).write_text(str(limit_bytes))
         enter = ["sh", "-c", 'echo 0 >"$0" && exec "$@"', str(group / "cgroup.procs")]
-        run([*enter, *command, f"--out={out}"], out, timeout_s=900)
+        run([*enter, *command, f"--out={out}"], out, timeout_s=900, **env)
         counters = dict(map(str.split, (group / events).read_text().splitlines()))
         lines = map(json.loads, (out / "events.jsonl").read_text().splitlines())
         ends = (event for event in map(Event._make, lines) if event.point == "ended")
@@ -67,7 +69,9 @@ def main() -> None:
         job += [f"--layers={args.layers}", f"--steps={args.steps}"]
         with tempfile.TemporaryDirectory(prefix="resilient-bench-") as directory:
             theirs, out = Path(directory, "theirs"), Path(directory, "ours")
-            plain = run_in_cgroup([*command_of("torchrun"), *job, "--plain"], theirs, None)
+            command = [*command_of("torchrun"), *job, "--plain"]
+            # Without this variable, the script would take our settings of malloc.
+            plain = run_in_cgroup(command, theirs, None, GLIBC_TUNABLES="")
             limit_bytes = int(args.factor * plain.peak_bytes)
             ours = run_in_cgroup([*command_of("resilient-run"), *job], out, limit_bytes)
             lines = [

@@ -3,7 +3,7 @@
 By default, `malloc` maps each large tensor separately, and returns its pages when it is freed. So
 each step pays a page fault for every 4 KiB of its gradients, and a recovery pays them for the whole
 state. On a GPU, torch's caching allocator avoids this. The price is fragmentation: a rank needs
-more memory, and stays at its peak.
+more memory, and stays at its peak. So a rank with a limit first trains without these settings.
 
 glibc reads its environment variables when a program starts. But a worker is forked, and only learns
 later that it has a train function and no GPU. So the settings are made by calls. They do not reach
@@ -26,7 +26,9 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
-from resilient.host_memory import free_memory_bytes, private_bytes
+import psutil
+
+from resilient.host_memory import free_memory_bytes, private_bytes, total_and_free_bytes
 
 _TRIM_THRESHOLD, _TOP_PAD, _MMAP_THRESHOLD, _MMAP_MAX = -1, -2, -3, -4
 _KEEPING = {_MMAP_MAX: 0, _TRIM_THRESHOLD: -1}
@@ -56,6 +58,27 @@ def keep_freed_memory(expected_bytes: int = 0) -> None:
         if (num_bytes := expected_bytes - private_bytes()) > _MIN_WARM_BYTES:
             arguments = libc, unused[: min(num_bytes, free_memory_bytes() // 2)]
             threading.Thread(None, _take_pages, "resilient-heap", arguments, daemon=True).start()
+
+
+def has_room(further_bytes: int | None) -> bool:
+    """Return whether a rank may keep freed memory. In a cgroup with a limit, half must stay free.
+
+    Args:
+        further_bytes: what the rank will still take. None: its first steps must show this.
+    """
+    total_bytes, free_bytes = total_and_free_bytes()
+    if total_bytes >= psutil.virtual_memory().total:
+        return True
+    return further_bytes is not None and free_bytes - further_bytes >= total_bytes / 2
+
+
+def return_freed_memory() -> None:
+    """Give the kept memory to the kernel, because the training is over.
+
+    The end of Python needs some: it writes to the pages that a worker shares with the zygote.
+    """
+    if _own_malloc.cache_info().currsize and (libc := _own_malloc()) is not None:
+        libc.malloc_trim(0)
 
 
 @functools.cache

@@ -343,6 +343,8 @@ def _run(
     try:
         worker.run(is_ready=is_ready)
     finally:
+        del worker
+        heap.return_freed_memory()
         client.restore_signals()
 
 
@@ -541,6 +543,7 @@ class _Worker:
         self._has_called, self._calls_once = False, settings.new_processes
         self._rehearsed: Rehearsed | None = None  # until this process joins a generation
         self._rank = -1  # in the newest generation
+        self._keeps_heap = False
         self._unseeded = unseeded.find()
         self._was_profiling = is_profiling()
         self._watcher: Watcher  # set by `run`
@@ -856,6 +859,9 @@ class _Worker:
             return
         if device.type == "cpu":
             page.set_needed_bytes(private_bytes())
+            if not self._keeps_heap and state.live.num_commits == FIRST_STEPS and heap.has_room(0):
+                self._keeps_heap = True
+                heap.keep_freed_memory()
         elif device.type == "cuda":
             num_bytes = needed_bytes(device, nccl.num_in_use() * nccl.COMMUNICATOR_BYTES)
             arena = state.context.arena
@@ -883,7 +889,10 @@ class _Worker:
         if state.arena is not None and not state.arena.serve(device, start.local_rank):
             state.arena = None
         if device.type == "cpu":
-            heap.keep_freed_memory(predecessor.needed_bytes if predecessor else 0)
+            needed = predecessor.needed_bytes if predecessor else 0
+            self._keeps_heap = heap.has_room(needed or None)
+            if self._keeps_heap:
+                heap.keep_freed_memory(needed)
         if device.type == "cuda":
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)

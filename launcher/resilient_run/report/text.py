@@ -238,14 +238,8 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     error = "an error"
     if fault.error is not None:
         error = error_message(fault.error) if with_message else _error_text(fault.error)
-    if fault.kind is FaultKind.DIED:
-        return f"{who} {_status_text(fault.status) if fault.error is None else f'raised {error}'}"
-    if fault.kind is FaultKind.DEVICE:
-        what = "'s device failed" if _harm(fault) is Harm.HARDWARE else " lost its device"
-        return f"{who}{what}: {error}"
-    if fault.kind is FaultKind.VICTIM:
-        how = _status_text(fault.status) if fault.status else f"lost its device ({error})"
-        return f"{who} {how} in the abort of its collectives, which does not count against it"
+    if fault.kind in (FaultKind.DIED, FaultKind.DEVICE, FaultKind.VICTIM):
+        return _end_text(fault, who, error)
     if fault.kind is FaultKind.RAISED and _harm(fault) is Harm.MEMORY:
         return f"{who} is out of memory: {error}"
     if fault.kind is FaultKind.RAISED:
@@ -261,6 +255,17 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     if fault.kind is FaultKind.SLOW:
         return f"{who} was slow"
     return f"the node of {who} was lost"
+
+
+def _end_text(fault: Fault, who: str, error: str) -> str:
+    """Return the result of `fault_text` for a fault that has cost a process."""
+    if fault.kind is FaultKind.DIED:
+        return f"{who} {_status_text(fault.status) if fault.error is None else f'raised {error}'}"
+    if fault.kind is FaultKind.DEVICE:
+        what = "'s device failed" if _harm(fault) is Harm.HARDWARE else " lost its device"
+        return f"{who}{what}: {error}"
+    how = _status_text(fault.status) if fault.status else f"lost its device ({error})"
+    return f"{who} {how} in the abort of its collectives, which does not count against it"
 
 
 def update_text(update: Update) -> str:

@@ -623,9 +623,10 @@ class MemoryCheckpoints:
         return self._reserving is not None and self._reserving.is_alive()
 
     def _fitting(self, slots: range, num_bytes: int) -> set[int]:
-        """Return the slots in this range that are mapped and large enough."""
+        """Return the slots in this range that are mapped and large enough, and not freed."""
         mapped = self._slots
-        return {its for its in slots if its in mapped and mapped[its].flat.numel() >= num_bytes}
+        found = (its for its in slots if its in mapped and self._memory.ledger.taken_bytes(its))
+        return {its for its in found if mapped[its].flat.numel() >= num_bytes}
 
     def _reserve_pair(self, num_bytes: int) -> None:
         role = self._role
@@ -703,7 +704,7 @@ class MemoryCheckpoints:
             self._memory.free(slots)
 
         self._wait_copied()
-        for slot in slots:
+        for slot in slots - self._memory.submitted().keys():
             self._memory.erase(slot)
         mapped = [self._slots.pop(slot) for slot in self._slots.keys() & slots]
         if self._num_bytes < _SMALL_BYTES:

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from resilient.process import heap
 from tests.support.commands import run
 
 PROGRAM = """
@@ -47,3 +48,14 @@ print(heap.private_bytes() - before >> 20)
 def test_another_thread_keeps_its_freed_memory_too():
     """Otherwise the threads of gloo pay for the gathered parameters of FSDP2 in each step."""
     assert int(run([sys.executable, "-c", IN_THREAD], capture_output=True, check=True).stdout) > 110
+
+
+@pytest.mark.parametrize(
+    ("limit", "further", "has_room"),
+    [(1 << 60, None, True), (100, None, False), (100, 10, True), (100, 11, False)],
+)
+def test_under_a_limit_only_a_rank_that_is_known_to_be_small_keeps_it(
+    monkeypatch, limit, further, has_room
+):
+    monkeypatch.setattr(heap, "total_and_free_bytes", lambda: (limit, 60))
+    assert heap.has_room(further) == has_room
