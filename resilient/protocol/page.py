@@ -159,8 +159,9 @@ class Page:
     def __init__(self, fd: int) -> None:
         """Map the memory behind the file descriptor. `close` also closes the descriptor."""
         self.fd = fd
-        self._map = mmap.mmap(fd, PAGE_BYTES)
-        self._words = memoryview(self._map)[:HEADER_BYTES].cast("q")
+        self._map = mmap.mmap(fd, HEADER_BYTES)
+        self._words = memoryview(self._map).cast("q")
+        self._areas: dict[int, mmap.mmap] = {}  # only as far as written, because of `ulimit -v`
 
     @classmethod
     def create(cls, name: str = "worker") -> Page:
@@ -176,6 +177,7 @@ class Page:
     def close(self) -> None:
         self._words.release()
         self._map.close()
+        self._areas.clear()
         os.close(self.fd)
 
     # ------------------------------------------------------------ writer (the worker)
@@ -334,10 +336,13 @@ class Page:
     def _write(
         self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
     ) -> None:
-        words, start = self._words, _area_of(record)
+        words, end = self._words, device_bytes + len(data)
+        if (area := self._areas.get(record)) is None or len(area) < end:
+            num_bytes = min(2 * end + TICKET_BYTES, AREA_BYTES)
+            area = self._areas[record] = mmap.mmap(self.fd, num_bytes, offset=_area_of(record))
         words[record] = 0  # the record is invalid while it is being written
-        self._map[start : start + TICKET_BYTES] = NO_TICKET
-        self._map[start + device_bytes : start + device_bytes + len(data)] = data
+        area[:TICKET_BYTES] = NO_TICKET
+        area[device_bytes:end] = data
         words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
         words[record + 4], words[record] = device_bytes, sequence
 
@@ -448,11 +453,11 @@ class Page:
         if sequence <= 0 or its_step != step or not is_within or device_bytes % TICKET_BYTES:
             return None
         start = _area_of(record)
-        if of_device := self._map[start : start + device_bytes]:
+        if of_device := os.pread(self.fd, device_bytes, start):
             numbers = memoryview(of_device).cast("Q")
             if numbers[0] != sum(numbers[1:], self.ticket_base(record)) % 2**64:
                 return None
-        data = self._map[start + device_bytes : start + device_bytes + length]
+        data = os.pread(self.fd, length, start + device_bytes)
         return data + of_device[TICKET_BYTES:] if zlib.crc32(data) == checksum else None
 
 

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from resilient.code.loading import CODE
 from resilient.errors import ConfigError
+from resilient.host_memory import save_addresses
 from resilient.patches import around, patch
 from resilient.protocol import injections
 from resilient.protocol.model import START_S, Config, Outcome
@@ -63,6 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if caller := os.environ.pop("RESILIENT_CALLER", ""):  # `resilient.launch` waits for this agent
         zygote.die_with_parent(int(caller), signal.SIGTERM)
     _open_missing_streams()
+    save_addresses()
     arguments = list(sys.argv[1:] if argv is None else argv)
     # Torch reads this when it is imported. Otherwise it prints pages of C++ stacks at each abort.
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")

@@ -336,7 +336,7 @@ def _run(channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bo
         if agent_pid == 1:  # the workers must not inherit the handler that `cli.main` has set
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
         allow_many_files()
-        save_addresses()
+        save_addresses()  # a later zygote is a new program
         zygote = _Zygote(channel, launch, agent_pid, is_first)
         if not is_first:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _HANDLED_SIGNALS)

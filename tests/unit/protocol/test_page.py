@@ -123,13 +123,13 @@ class TornPage(Page):
 
 def contents_of(page: Page) -> list[bytes]:
     starts = range(pages.HEADER_BYTES, pages.PAGE_BYTES, pages.AREA_BYTES)
-    return [page._map[: pages.HEADER_BYTES], *(page._map[start : start + 512] for start in starts)]
+    return [page._map[: pages.HEADER_BYTES], *(os.pread(page.fd, 512, start) for start in starts)]
 
 
 def write_contents(page: Page, contents: list[bytes]) -> None:
     starts = [0, *range(pages.HEADER_BYTES, pages.PAGE_BYTES, pages.AREA_BYTES)]
     for start, data in zip(starts, contents, strict=True):
-        page._map[start : start + len(data)] = data
+        os.pwrite(page.fd, data, start)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -160,7 +160,8 @@ def test_whatever_is_torn_only_that_write_is_lost(page: Page, seed: int) -> None
 def test_damage_in_an_area_is_noticed(page: Page, offset: int) -> None:
     page.keep(5, small_state(5, 0, 8000))
     assert page.kept(5) is not None
-    page._map[pages.HEADER_BYTES + offset] ^= 0x40
+    (byte,) = os.pread(page.fd, 1, pages.HEADER_BYTES + offset)
+    os.pwrite(page.fd, bytes([byte ^ 0x40]), pages.HEADER_BYTES + offset)
     assert page.kept(5) is None
 
 

@@ -86,11 +86,11 @@ def test_a_shard_outlives_its_process(launch, whole):
 
 @pytest.mark.cpu_only
 def test_limits_on_the_size_and_on_the_number_of_files_do_no_harm(launch, whole):
-    """Only the arena has step 5, and only a memory checkpoint has step 8."""
+    """Only a memory checkpoint has step 8, and only the arena has step 12."""
     limits = {"RLIMIT_FSIZE": str(100 << 30), "RLIMIT_NOFILE": "256"}
-    faults, copies = ("kill:before:1:5", "kill:middle:0:11"), "--memory-checkpoint-every=8"
+    faults, copies = ("kill:middle:0:9", "kill:before:1:12"), "--memory-checkpoint-every=8"
     run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=copies, env=limits)
-    assert [point["step"] for point in resume_points_of(run)] == [5, 8]
+    assert [point["step"] for point in resume_points_of(run)] == [8, 12]
     assert min(map(int, (run.out / "open-files").read_text().split())) > 256
 
 
