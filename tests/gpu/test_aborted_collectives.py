@@ -22,6 +22,12 @@ COUNTING = SCRIPT.parent / "faults" / "counting_script.py"
 EVERYWHERE = ("--collectives", "optimizer", "after-step", "subgroup", "message", "section", "task")
 
 
+@pytest.fixture(autouse=True)
+def zeros(monkeypatch) -> None:
+    """Each step of these scripts has the same values, so stale ones would be right."""
+    monkeypatch.setenv("EMULATOR_GARBAGE", "0")
+
+
 def wrong_states(run: Run | Launch) -> str:
     return "".join(path.read_text() for path in run.out.glob("wrong"))
 

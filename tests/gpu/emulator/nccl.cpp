@@ -37,7 +37,7 @@ struct ncclComm {
   int num_children;
   ncclComm* parent;  // while this one is split from it
   std::atomic<uint64_t> num_launched, num_done;
-  enum { MILD, ZEROS, STALE, NOISE } garbage = decltype(garbage)(setting("EMULATOR_GARBAGE", MILD));
+  enum { MILD, ZEROS, STALE, NOISE, MILD_STALE } garbage = decltype(garbage)(setting("EMULATOR_GARBAGE", MILD_STALE));
   std::map<size_t, std::string> stale;  // what the last collective of each size has gathered
 
   bool has_stopped() const { return is_aborted || is_revoked; }
@@ -74,7 +74,7 @@ bool advance(ncclComm_t comm, Message& message) {
   } else if (moved == 0 || errno != EAGAIN) {
     close(std::exchange(fd, -1));
     comm->has_lost_peer = true;
-    if (comm->garbage && message.direction == SEND) return message.num_bytes = 0, true;
+    if (comm->garbage % comm->MILD_STALE && message.direction == SEND) return message.num_bytes = 0, true;
   }
   return moved > 0;
 }
@@ -109,7 +109,7 @@ void exchange(ncclComm_t comm, std::vector<Message> messages) {
 // Returns the bytes of all ranks, which travel around a ring.
 const std::string& gather(ncclComm_t comm, const void* own, size_t num_bytes) {
   std::string& all = comm->stale[num_bytes];
-  if (comm->garbage == comm->ZEROS) all.clear();
+  if (comm->garbage <= comm->ZEROS) all.clear();
   all.resize(num_bytes * comm->size);
   auto part = [&](int distance) { return &all[comm->neighbour(distance) * num_bytes]; };
   memcpy(part(0), bytes_of(own), num_bytes);

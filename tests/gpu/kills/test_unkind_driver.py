@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.gpu.conftest import needs_gpus, only_emulated
@@ -79,7 +81,7 @@ def first_steps(run: Run) -> list[int]:
 
 
 def num_victims(run: Run) -> int:
-    return run.stderr.count("which does not count against it")
+    return len(re.findall(r"run: step \d+: .* which does not count against it", run.stderr))
 
 
 def test_stale_indices_cost_the_survivors_and_blame_nobody(struck):
