@@ -82,7 +82,7 @@ class GatedProcess(Process):
         return super().steps_offered()
 
     def may_gate(self, steps_in_memory: tuple[int, ...] = (2,)) -> bool:
-        memory = SimpleNamespace(is_on=True, steps=lambda: steps_in_memory)
+        memory = SimpleNamespace(has_checkpoint=bool(steps_in_memory))
         with mock.patch.object(self.context.protected.context, "memory_checkpoints", memory):
             return self.context.protected.live.may_gate
 
