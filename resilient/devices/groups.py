@@ -61,7 +61,7 @@ def made_already() -> Iterator[None]:
     The default group already exists when the train function begins, and ends with the generation.
     So these calls change no group, in whichever module the script has imported the functions.
     """
-    with ExitStack() as call:
+    with ExitStack() as call, nccl.connecting_as_before():
         for module in _known_importers("init_process_group"):
             patch(module, "init_process_group", lambda _: note_timeout, until=call)
         for module in _known_importers("destroy_process_group"):

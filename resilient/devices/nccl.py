@@ -142,6 +142,17 @@ def connect_at_once() -> None:
     _connects_at_once = True
 
 
+@contextmanager
+def connecting_as_before() -> Iterator[None]:
+    """End a `connect_at_once` with the block, so that a survivor connects like a new process."""
+    global _connects_at_once
+    before = _connects_at_once
+    try:
+        yield
+    finally:
+        _connects_at_once = before
+
+
 def set_up(names: Iterable[str] = SETTINGS) -> None:
     """Set the environment variables, before the first process group is created.
 

@@ -154,8 +154,15 @@ def main(job):
         backend = "nccl" if name == "barrier" else None
         use(dist.new_group([0, 1] if name == "pair" else None, backend=backend))
         added[name] = (count() - before).tolist()
+    before = count()
+    dist.init_process_group("nccl", device_id=job.device)
+    dist.new_group()
+    added["unused, but bound"] = (count() - before).tolist()
     torch.cuda.synchronize()
-    if rank == 0:
+    dist.barrier()
+    if (job.generation, rank) == (0, 1):  # the survivors must then connect like its replacement
+        os.kill(os.getpid(), 9)
+    if (job.generation, rank) == (1, 0):
         print(json.dumps(added))
 
 main()
@@ -166,8 +173,9 @@ main()
 @pytest.mark.skipif(IS_NEW, reason="this back end connects each group at once, also under torchrun")
 def test_a_group_connects_at_its_first_use_in_a_thread_that_can_be_abandoned(launch, launcher):
     run = launch(script=launcher.script(FIRST_USES), num_ranks=3).wait()
-    assert run.code == 0 and run.generations == 1, run.text()
-    in_thread = {name: [1, 1] for name in ("functional", "ddp", "batch", "pair", "barrier")}
+    assert run.code == 0 and run.generations == 2, run.text()
+    names = "functional", "ddp", "batch", "pair", "barrier", "unused, but bound"
+    in_thread = {name: [1, 1] for name in names}
     assert json.loads(run.stdout) == {"host": [0, 0], **in_thread, "message first": [2, 0]}
 
 
