@@ -12,7 +12,6 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from resilient.protocol.footprint import Footprint
 from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
 from tests.simulation.faults.families import FAMILIES
@@ -118,16 +117,17 @@ def bound_s(chosen: Settings) -> float:
     This is the time for two recoveries in which every time limit is used up once, after the leases
     of lost nodes have ended, for the remaining steps, and for the last write.
     """
-    config, footprint = chosen.config, Footprint(chosen.has_devices)
+    config = chosen.config
+    leave_factor, end_factor = (3, 4) if chosen.has_devices else (1, 1)
     recovery_s = (
         2 * chosen.ttl_s
         + config.orphan_timeout_s
         + config.min_nodes_timeout_s
         + chosen.hang_timeout_s
         + chosen.group_timeout_s
-        + footprint.leave_s(config.interrupt_timeout_s, 3 * chosen.step_s)
+        + max(leave_factor * config.interrupt_timeout_s, 9 * chosen.step_s)
         + config.last_source_timeout_s
-        + 2 * footprint.end_s(config.kill_timeout_s)
+        + 2 * end_factor * config.kill_timeout_s
         + config.rendezvous_timeout_s
         + config.start_timeout_s
         + config.last_call_s

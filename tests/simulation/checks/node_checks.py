@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from resilient.protocol.footprint import Footprint
 from resilient.protocol.model import Outcome
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
@@ -85,7 +84,7 @@ class NodeChecks:
         if twice:
             self._asked_twice.add(agent)
         config = self.cluster.settings.config
-        kill_s = Footprint(self.cluster.settings.has_devices).end_s(config.kill_timeout_s)
+        kill_s = config.kill_timeout_s * (4 if self.cluster.settings.has_devices else 1)
         within_s = (0.0 if twice else config.grace_s + 2 * kill_s) + SLACK_S
         text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
         agent.host.later(within_s, lambda: self._check_ended(agent, text))
