@@ -16,8 +16,8 @@ import psutil
 _CGROUP = Path("/sys/fs/cgroup")
 
 SHARE_FOR_A_WHILE = 0.5
-"""The largest part of the free memory that a copy may take if the budget of the node does not know
-it. These are the result of a training, and the state for a new process."""
+"""The largest part of the free memory that a copy outside of the node's budget may take. Such
+copies are the result of a training, and the state for a new process."""
 
 _M_ARENA_MAX = -8
 _LIMIT_FOR_A_HEAP = 4 << 30  # a heap of a thread has 64 MiB of addresses

@@ -145,10 +145,10 @@ def needed_bytes(device: torch.device, outside_bytes: int) -> int:
 def wait_for_memory(
     pick: Callable[[], torch.device], num_bytes: int, progress: Callable[[], None]
 ) -> None:
-    """Wait until a device has so much room, because the driver is slow to free that of a dead rank.
+    """Wait until this much memory is free. The driver is slow to free that of a dead rank.
 
     The wait ends when a killed process of this size must be gone. Another program then has the
-    memory, and the rank tries its luck.
+    memory, and the rank starts anyway.
 
     Args:
         pick: returns the device. Even its context may find no room.

@@ -93,7 +93,7 @@ _RISKS = {
     # See proxy.cc in NCCL 2.30. This setting is on by default.
     "NCCL_CUMEM_ENABLE": "an abort waits for the other ranks of the node, also for a frozen one",
 }
-"""What happens if the user turns a setting in `SETTINGS` on, or another one off."""
+"""The risk of each unsafe setting. Those in `SETTINGS` are unsafe if on, and the other if off."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
 # A build for CPUs has no back end, and torch 2.13 only the old one. `_connect` refuses others.
 _OLD, _NEW = (
@@ -134,7 +134,7 @@ _connects_at_once = False
 
 
 def connect_at_once() -> None:
-    """Let no group wait for its first use, as `init_process_group(device_id=...)` would.
+    """Connect each further group at its creation, as torch does after a call with `device_id`.
 
     A script may rely on this, and begin with a batch of messages between only some of the ranks.
     """
@@ -144,7 +144,7 @@ def connect_at_once() -> None:
 
 @contextmanager
 def connecting_as_before() -> Iterator[None]:
-    """End a `connect_at_once` with the block, so that a survivor connects like a new process."""
+    """Undo `connect_at_once` after the block, so that a survivor connects like a new process."""
     global _connects_at_once
     before = _connects_at_once
     try:

@@ -12,11 +12,11 @@ _END_FACTOR = 4
 _COPY_BYTES_PER_S = 5e9
 """A rank first ends the copy of its state that is in progress. This slow speed is an assumption."""
 _FREED_BYTES_PER_S = 3e9
-"""That process had pinned 243 GB, and a rank pins up to three copies of its state."""
+"""The process of that report had pinned 243 GB, and a rank pins up to three copies of its state."""
 
 
 class Footprint(Struct, frozen=True):
-    """What makes a rank slow to stop.
+    """The device and the state size of a rank, which make it slow to stop.
 
     Attributes:
         has_device: it trains on a device of its own, such as a GPU.

@@ -51,7 +51,7 @@ LONG_EVERY = 180
 hour."""
 PINNING_S_PER_BYTE, MIN_PATIENCE_S = 1e-10, 60.0
 """NVML does not answer while any process pins memory (TensorRT-LLM issue 17429), which takes 0.1 s
-for each GB (vllm issue 51080). So it may be silent for as long as all memory of the host takes."""
+for each GB (vllm issue 51080). So it may be silent while all memory of the host is pinned."""
 
 
 class Health:
@@ -152,7 +152,7 @@ class Health:
 
     def watch_driver(self, now_s: float) -> None:
         """Decide whether the next round blames the driver for its silence. On a node with ranks,
-        it does so only if the steps have stopped for as long."""
+        it does so only if the driver is silent and no step is made, both for a long time."""
         memory_bytes = (self._before and self._before.memory_bytes) or 0
         patience_s, step = max(PINNING_S_PER_BYTE * memory_bytes, MIN_PATIENCE_S), self._step()
         if step != self._last_step:

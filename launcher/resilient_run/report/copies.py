@@ -25,7 +25,7 @@ class NodeCopies(Struct, frozen=True):
         disk_step, bucket_step: the newest step that it knows to be there, or 0.
         has_unsealed: one of its arenas has no seal at the moment.
         interval: see `NodeMemory.interval`.
-        shortage: what it has no memory for, and what this costs; or "".
+        shortage: the line that names the things without memory and their cost, or "".
     """
 
     generation: int
@@ -45,7 +45,7 @@ class JobCopies(Struct, frozen=True):
         setbacks: a text for each kind of fault, which says how many steps its worst case loses.
         silent: the nodes that have not answered. If there are any, nothing else is known.
         interval: a text with the interval that the ranks have chosen, and its reasons; or "".
-        shortage: that of the first node that has one, with the number of further ones; or "".
+        shortage: the line of the first node that lacks memory, with the number of others, or "".
     """
 
     copies: dict[str, int] = {}

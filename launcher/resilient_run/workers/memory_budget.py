@@ -1,4 +1,4 @@
-"""The agent's share in the budget of its node; see protocol/node_memory/ledger.py.
+"""Watches the memory budget of a node in its agent; see protocol/node_memory/ledger.py.
 
 It measures the host and the spares. It tells the leader whether the node has room for spares, and
 it tells the user what the node lacks.
@@ -62,7 +62,7 @@ class MemoryBudget:
 
     @property
     def shortage(self) -> str:
-        """What the node lacks, and what this costs; or ""."""
+        """The line that names the things without memory and their cost, or "" if all fit."""
         return shortage(*self._ledger.read())
 
     def _own_bytes(self, process: WorkerProcess) -> int:

@@ -2,7 +2,7 @@
 
 The *budget* follows from the moment at which the node has had the least room. So it never grows
 again, and an evaluation that comes once in an hour finds its memory. Each *use* gets all that it
-wishes, or nothing, because some of the shards of a step are worth nothing.
+wishes, or nothing, because a step can be restored only from all of its shards.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 
 
 class Use(enum.IntEnum):
-    """What a node keeps in its memory. The most useful thing comes first."""
+    """The purposes for which a node keeps memory. The most useful one comes first."""
 
     OWN = 0
     RECEIVED = 1
@@ -49,8 +49,8 @@ class Room(NamedTuple):
     """The memory of a node at the moment when its training has left the least of it.
 
     Attributes:
-        limit_bytes: of the cgroup, or else of the machine.
-        left_bytes: what was free, or taken by a `Use`.
+        limit_bytes: the limit of the cgroup, or else the memory of the machine.
+        left_bytes: the memory that was free, or taken by a `Use`.
         has_trained: the node has made its first steps.
     """
 

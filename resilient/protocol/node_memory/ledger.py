@@ -127,7 +127,7 @@ class Ledger:
 
     @property
     def is_short(self) -> bool:
-        """Whether the last call of `refused`, in any process, has found a slot too many."""
+        """Whether the last call of `refused`, in any process, has found slots to give up."""
         return bool(self._words[_IS_SHORT])
 
     def surplus(self) -> set[int]:

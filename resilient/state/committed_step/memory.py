@@ -42,7 +42,7 @@ class MemorySaver:
 
     @property
     def is_reliable(self) -> bool:
-        """Whether they are on, and this node has not given them up. The ranks may differ."""
+        """Whether checkpoints are on, and this node has not freed its own. Nodes may differ."""
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.is_on and not checkpoints.is_given_up
 

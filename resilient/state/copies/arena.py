@@ -231,7 +231,7 @@ class Arena:
 
     @property
     def gpu_bytes(self) -> int:
-        """At least the memory of the GPU that would outlive this process."""
+        """An upper bound for the GPU memory that would outlive this process."""
         spans = (block.span for block in self._blocks if block.device != HOST)
         return sum(len(span.pages) * span.page_bytes for span in spans)
 

@@ -321,7 +321,7 @@ class NodeState(Struct, frozen=True):
         waits_s: since when the node has no lease and no worker in a generation.
         usual_step_s: the usual step time. A rank that computes leaves the generation only after its
             step.
-        footprint: what else makes a rank slow to leave.
+        footprint: the device and the state size of a rank, from which its time to leave follows.
         update: the newest revision of an update that this node has read.
         said: the lines that the user has got since the last registration. None is printed twice.
         closed: the job is over for this node.
