@@ -32,15 +32,13 @@ def total_and_free_bytes() -> tuple[int, int]:
     machine = psutil.virtual_memory()
     total, free = machine.total, machine.available
     for group in memory_cgroups():
-        if group.is_v2:
-            limit, used = _number(group.path / "memory.max"), _number(group.path / "memory.current")
-            cached = _cached(group.path / "memory.stat", "")
-        else:
-            limit = _number(group.path / "memory.limit_in_bytes")
-            used = _number(group.path / "memory.usage_in_bytes")
-            cached = _cached(group.path / "memory.stat", "total_")
-        if limit is not None and used is not None and limit < total:
+        limit = _number(group.path / ("memory.max" if group.is_v2 else "memory.limit_in_bytes"))
+        if limit is None or limit >= total:
+            continue  # the agent asks ten times a second, and the statistics are slow to read
+        used = _number(group.path / ("memory.current" if group.is_v2 else "memory.usage_in_bytes"))
+        if used is not None:
             # The kernel can free the memory of the page cache.
+            cached = _cached(group.path / "memory.stat", "" if group.is_v2 else "total_")
             total, free = limit, min(free, max(0, limit - used + cached))
     return total, free
 
