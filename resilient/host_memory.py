@@ -15,10 +15,6 @@ import psutil
 
 _CGROUP = Path("/sys/fs/cgroup")
 
-SHARE_FOR_A_WHILE = 0.5
-"""The largest part of the free memory that a copy outside of the node's budget may take. Such
-copies are the result of a training, and the state for a new process."""
-
 _M_ARENA_MAX = -8
 _LIMIT_FOR_A_HEAP = 4 << 30  # a heap of a thread has 64 MiB of addresses
 
@@ -49,6 +45,15 @@ def private_bytes(pid: int | str = "self") -> int:
         _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_text().split())
         return (resident - shared) * mmap.PAGESIZE
     return 0
+
+
+def is_in_memory(directory: str) -> bool:
+    """Return whether the files of a directory take memory that the kernel cannot free."""
+    device = os.stat(directory).st_dev
+    number = f"{os.major(device)}:{os.minor(device)}"
+    mounts = (line.split() for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
+    kinds = (words[words.index(b"-") + 1] for words in mounts if words[2].decode() == number)
+    return next(kinds, b"") in (b"tmpfs", b"ramfs")
 
 
 def address_limit_and_peak() -> tuple[int, int] | None:

@@ -632,6 +632,7 @@ class TrainCall:
             resume_point=generation_context.resume_point,
             rank=generation_context.rank,
             world_size=generation_context.world_size,
+            local_rank=generation_context.local_rank,
             generation=generation_context.generation,
             group=dist.group.WORLD if dist.is_initialized() else None,
             mesh=mesh,

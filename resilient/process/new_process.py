@@ -1,8 +1,9 @@
 """Continues a worker in a new process, if it must not call the train function a second time.
 
-The worker writes its training state to a file in memory, gives this file and its connection to the
-agent, and ends. The zygote then forks a process that takes both over. So nothing is imported again,
-and the leader sees the same worker as before. There are these reasons for a new process:
+The worker writes its training state to a held image (state/copies/held_image.py), gives this image
+and its connection to the agent, and ends. The zygote then forks a process that takes both over. So
+nothing is imported again, and the leader sees the same worker as before. There are these reasons
+for a new process:
 
 * The user or an adapter wants it, because a framework keeps state in global variables.
 * The second call has failed. `mlflow.start_run()` and `multiprocessing.set_start_method()`, for
@@ -14,45 +15,44 @@ and the leader sees the same worker as before. There are these reasons for a new
 
 **An error in the preamble does not end the new process,** because the state would end with it. The
 process reports the error like one of the train function, and can write or donate the state. At the
-next order to enter a generation, it passes the same file on to a further process.
+next order to enter a generation, it passes the same image on to a further process.
 """
 
 from __future__ import annotations
 
 import contextlib
-import mmap
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import Sequence
-from typing import Any, BinaryIO
+from typing import Any
 
 import msgspec
 
 from resilient.code.loading import CODE
 from resilient.errors import Interrupted
-from resilient.host_memory import SHARE_FOR_A_WHILE, free_memory_bytes
 from resilient.loop.context import ProcessContext
 from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.node_memory.images import ImageKind
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CODE_VERSION
-from resilient.state.copies.part_files import PartImage, as_tail, read_image, tail_of
+from resilient.state.copies.held_image import HeldImage
+from resilient.state.encoding import decode, encode
 from resilient.state.small_state.rng import Generators
 from resilient.stderr import say
 
 
 class _Continuation(msgspec.Struct, frozen=True):
-    """The end of the file for the new process. `images` has the start and the end of each part."""
+    """The first file for the new process. The second one has the image."""
 
     order: bytes
     step: int
     generators: Generators | None
     records: list[tuple[int, bytes]]
-    images: list[tuple[int, int]]
+    image: HeldImage
 
 
 def start_again(
@@ -62,7 +62,7 @@ def start_again(
     predecessor: Page | None,
     *,
     with_all: bool,
-    inherited_fd: int | None = None,
+    inherited_fds: Sequence[int] = (),
 ) -> bool:
     """Replace this process by a new one, which carries out the order.
 
@@ -70,7 +70,7 @@ def start_again(
         order: the order to enter a generation.
         predecessor: the progress page that was attached to the order.
         with_all: all other ranks get new processes, too.
-        inherited_fd: the file of the last process, if the preamble of this one has failed.
+        inherited_fds: the two files of the last process, if the preamble of this one has failed.
 
     Returns:
         True if the agent has aborted the generation in the meantime, and False if the state cannot
@@ -87,18 +87,18 @@ def start_again(
     with contextlib.ExitStack() as files:
         try:
             last_step = order.resume_point.step  # the parts of older steps may be needed, too
-            if inherited_fd is None:
+            if inherited_fds:  # the host may have no room for a second copy
+                image_fd, image = inherited_fds[1], _inherited_image(inherited_fds, last_step)
+            else:
                 parts = context.protected.sources.parts(trusts_arena=with_all)
-                images = [PartImage(part) for part in parts if part.manifest.step <= last_step]
-                num_bytes = sum(image.num_bytes for image in images)
-                file = files.enter_context(_new_file(num_bytes, client.handover.directory))
-                places = [image.write(file, progress) for image in images]
-            else:  # the host may have no room for a second copy
-                file = files.enter_context(open(inherited_fd, "ab", closefd=False))
-                places = _places_in(inherited_fd, last_step)
+                parts = [part for part in parts if part.manifest.step <= last_step]
+                holder = context.protected.context.holder
+                image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
+                files.callback(os.close, image_fd)
             records = context.protected.rank_state.borrowed
-            rest = _Continuation(wire.encode(order), context.step, generators, records, places)
-            file.write(as_tail(rest))
+            rest = _Continuation(wire.encode(order), context.step, generators, records, image)
+            file = files.enter_context(open(os.memfd_create("resilient-continuation"), "wb"))
+            file.write(encode(rest))
             file.flush()
         except Interrupted:  # a rank that does not report in time would be killed
             return True
@@ -120,28 +120,20 @@ def start_again(
                 stream.flush()
         pages = [] if predecessor is None else [predecessor.fd]
         variables = order.environment | {CODE_VERSION: order.code}
-        client.ask_for_new_process(variables, [file.fileno(), *pages])
+        client.ask_for_new_process(variables, [file.fileno(), image_fd, *pages])
         os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
 
 
-def _read(fd: int) -> tuple[memoryview, _Continuation]:
-    data = memoryview(mmap.mmap(fd, 0, access=mmap.ACCESS_COPY))
-    return data, tail_of(data, _Continuation)
+def _read(fd: int) -> _Continuation:
+    rest: _Continuation = decode(os.pread(fd, os.fstat(fd).st_size, 0), _Continuation)
+    return rest
 
 
-def _places_in(fd: int, last_step: int) -> list[tuple[int, int]]:
-    """Return the places of the parts in this file, up to this step."""
-    data, rest = _read(fd)
-    return [(a, b) for a, b in rest.images if read_image(data[a:b])[0].manifest.step <= last_step]
-
-
-def _new_file(num_bytes: int, directory: str) -> BinaryIO:
-    """Return a file without a name. It is in memory if all ranks of the node have room there."""
-    of_node = num_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    if of_node < SHARE_FOR_A_WHILE * free_memory_bytes():
-        return open(os.memfd_create("resilient-continuation"), "w+b")
-    say(f"the host lacks memory, so {num_bytes >> 20} MiB of state pass through {directory}")
-    return tempfile.TemporaryFile(dir=directory)
+def _inherited_image(fds: Sequence[int], last_step: int) -> HeldImage:
+    """Return the image of the last process, with only the parts up to this step."""
+    image = _read(fds[0]).image
+    parts = zip(image.places, image.open(fds[1]), strict=True)
+    return image._replace(places=[its for its, part in parts if part.manifest.step <= last_step])
 
 
 def outlast_stop_signals() -> None:
@@ -183,11 +175,12 @@ def continue_order(
     """
     if not fds:
         return None
-    data, rest = _read(fds[0])
-    os.close(fds[0])
+    rest = _read(fds[0])
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
     context.protected.rank_state.borrowed.extend(rest.records)
-    context.protected.sources.borrowed = [read_image(data[a:b])[0] for a, b in rest.images]
-    return start, Page(fds[1]) if fds[1:] else None
+    context.protected.sources.borrowed = rest.image.open(fds[1])
+    for fd in fds[:2]:
+        os.close(fd)
+    return start, Page(fds[2]) if fds[2:] else None

@@ -18,7 +18,7 @@ import re
 import sys
 import traceback
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
@@ -68,7 +68,7 @@ from resilient.protocol.model import (
     Version,
 )
 from resilient.protocol.node_memory.arenas import NodeArenas
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
@@ -450,6 +450,7 @@ def _state(
         verify_every=settings.verify_every,
         arena=arena,
         checks_finite=client is not None and settings.checks_finite,
+        temporary_directory="" if client is None else client.handover.directory,
     )
 
 
@@ -584,6 +585,8 @@ class _Worker:
                     say(str(error))  # the job is over, so this process need not be replaced
                 self._context.streams.close()
                 if isinstance(order, wire.ReturnFromMain):
+                    with suppress(RuntimeError):  # a lost device does not undo the success
+                        self._context.protected.memory.unmap()
                     if checkpoints is not None and self._rank == 0:
                         starts.finish(checkpoints, self._context.step)
                     return
@@ -642,9 +645,7 @@ class _Worker:
             if isinstance(order, wire.Donate):
                 self._donate(order)
             elif isinstance(order, wire.LeaveRandom):
-                self._write_records(order.step, predecessor, replaces=not order.is_peer_page)
-                if predecessor is not None:
-                    predecessor.close()
+                self._leave_records(order, predecessor)
             elif isinstance(order, ev.Persist):
                 self._persist(order)
             elif isinstance(order, ev.ScanCheckpoints):
@@ -1133,6 +1134,7 @@ class _Worker:
         # data from this process.
         client.leave()
         call.close()
+        context.protected.memory.finish()
         state_copies = context.protected.state_copies()
         context.protected.rank_state.writer.end_sending()
         persisted = self._persisted_step()
@@ -1184,26 +1186,40 @@ class _Worker:
             starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.every:
             due = point.step - point.step % checkpoints.every
-            if due > (self._persisted_step() or 0):
-                self._write_records(due, predecessor)
+            if due > (self._persisted_step() or 0) and predecessor is not None:
+                self._write_records(due, predecessor.all_kept(due))
+                stored = self._context.protected.rank_state.stored(due, start.local_rank)
+                self._write_records(due, stored, replaces=False)
 
     def _persisted_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
         return self._client.page.read().persisted_step
 
-    def _write_records(self, step: int, page: Page | None, *, replaces: bool = True) -> None:
-        """Write the small state on a page for the checkpoint of a step.
+    def _leave_records(self, order: wire.LeaveRandom, page: Page | None) -> None:
+        if page is None:
+            stored = self._context.protected.rank_state.stored(order.step)
+            self._write_records(order.step, stored, replaces=False)
+        else:
+            records = page.all_kept(order.step)
+            self._write_records(order.step, records, replaces=not order.is_peer_page)
+            page.close()
+
+    def _write_records(self, step: int, records: Iterable[bytes], *, replaces: bool = True) -> None:
+        """Write the first record of each rank and version, for the checkpoint of a step.
 
         Args:
             replaces: see `write_record`.
         """
-        checkpoints = self._context.checkpoints
-        if page is None or checkpoints is None:
+        if (checkpoints := self._context.checkpoints) is None:
             return
+        by_rank: dict[int, list[bytes]] = {}
+        for record in records:
+            by_rank.setdefault(record_of(record).rank, []).append(record)
         with suppress(OSError):  # the write of the checkpoint fails, too, and says so
-            for num_sections, record in by_sections(page.all_kept(step)).items():
-                arguments = checkpoints.directory, step, record_of(record).rank, record
-                checkpoint_writer.write_record(*arguments, num_sections, replaces=replaces)
+            for rank, of_rank in by_rank.items():
+                for num_sections, record in by_sections(of_rank).items():
+                    arguments = checkpoints.directory, step, rank, record, num_sections
+                    checkpoint_writer.write_record(*arguments, replaces=replaces)
 
     def _persist(self, order: ev.Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
@@ -1246,7 +1262,7 @@ class _WorkerWithoutScript(_Worker):
     def __init__(self, client: AgentClient, error: Exception) -> None:
         super().__init__(client, lambda call: None, True, False, None)
         self._error_of_preamble = error
-        self._inherited_fd = os.dup(client.handover.continuation[0])
+        self._inherited_fds = [os.dup(fd) for fd in client.handover.continuation[:2]]
         self._first_rank: int | None = None
 
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
@@ -1256,7 +1272,7 @@ class _WorkerWithoutScript(_Worker):
         if start.rank != self._first_rank:  # the rest of the preamble may seed with the rank
             self._context.first_random_state = None
         arguments = self._client, self._context, start, predecessor
-        new_process.start_again(*arguments, with_all=False, inherited_fd=self._inherited_fd)
+        new_process.start_again(*arguments, with_all=False, inherited_fds=self._inherited_fds)
 
     def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
         raise self._error_of_preamble

@@ -8,7 +8,7 @@ caller's monotonic clock.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, KeysView
+from collections.abc import Iterable, KeysView, Sequence
 from enum import Enum
 from functools import cached_property
 from math import prod
@@ -825,6 +825,25 @@ class StateCopy(Struct, frozen=True):
     def of(self, generation: int) -> StateCopy:
         """Return the copy with this generation, if the report has not named one."""
         return self if self.generation >= 0 else replace(self, generation=generation)
+
+    @property
+    def turn(self) -> tuple[int, int]:
+        """The generation and the step, which order the copies by when the ranks began them."""
+        return self.generation, self.step
+
+    @property
+    def words(self) -> tuple[int, ...]:
+        """The LABEL_WORDS numbers that stand for this label in shared memory, without its place."""
+        shard = self.shard, self.num_shards, self.sharding_id
+        return self.step, self.generation, *shard, self.num_sections
+
+    @classmethod
+    def from_words(cls, words: Sequence[int], source: SourceName) -> StateCopy:
+        step, generation, shard, num_shards, sharding_id, num_sections = words
+        return cls(step, source, generation, shard, num_shards, sharding_id, num_sections)
+
+
+LABEL_WORDS = len(StateCopy(0).words)
 
 
 class WorkerReport(Struct, frozen=True):

@@ -27,7 +27,7 @@ state/small_state/record_writer.py. Such an area has the ticket, the tail, and t
 bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the
 tail.**
 
-`pin` keeps the state of a step that is in a memory checkpoint for longer.
+The records for the memory checkpoints must stay longer. They are in node_memory/loose.py.
 """
 
 from __future__ import annotations
@@ -35,10 +35,11 @@ from __future__ import annotations
 import math
 import mmap
 import os
+import resource
 import struct
 import time
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -47,9 +48,7 @@ from resilient.protocol.activity import Activity, ServiceUse, ServiceWait, Sight
 HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
 NUM_RECORDS = 8
-NUM_PINS = 4  # further records
-MAX_STATE_BYTES = AREA_BYTES
-PAGE_BYTES = HEADER_BYTES + (NUM_RECORDS + NUM_PINS) * AREA_BYTES
+PAGE_BYTES = HEADER_BYTES + NUM_RECORDS * AREA_BYTES
 TICKET_BYTES, NO_TICKET = 8, b"\xff" * 8
 _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 
@@ -66,8 +65,7 @@ step may still lack its ticket, and the other ranks may be a step behind the GPU
 # Index of the first record. Its words are the sequence number, the step, the length and the
 # checksum of the worker's bytes, and the length of the ticket with the tail.
 _RECORDS, _RECORD_WORDS = 192, 5
-_STARTS = range(_RECORDS, _RECORDS + (NUM_RECORDS + NUM_PINS) * _RECORD_WORDS, _RECORD_WORDS)
-_RECORD_STARTS, _PIN_STARTS = _STARTS[:NUM_RECORDS], _STARTS[NUM_RECORDS:]
+_STARTS = range(_RECORDS, _RECORDS + NUM_RECORDS * _RECORD_WORDS, _RECORD_WORDS)
 
 # index of the times of the newest steps, in rotation; each is a `StepTimes`
 _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
@@ -154,11 +152,16 @@ class Reading:
 
 
 class Page:
-    """One progress page. The agent creates it, and the worker maps the same memory."""
+    """One progress page. The agent creates it, and the worker maps the same memory.
+
+    Attributes:
+        area_bytes: the size of the largest record. It is AREA_BYTES, if `ulimit -f` allows this.
+    """
 
     def __init__(self, fd: int) -> None:
         """Map the memory behind the file descriptor. `close` also closes the descriptor."""
         self.fd = fd
+        self.area_bytes = (os.fstat(fd).st_size - HEADER_BYTES) // NUM_RECORDS
         self._map = mmap.mmap(fd, HEADER_BYTES)
         self._words = memoryview(self._map).cast("q")
         self._areas: dict[int, mmap.mmap] = {}  # only as far as written, because of `ulimit -v`
@@ -166,7 +169,11 @@ class Page:
     @classmethod
     def create(cls, name: str = "worker") -> Page:
         fd = os.memfd_create(f"resilient-{name}", os.MFD_CLOEXEC)
-        os.ftruncate(fd, PAGE_BYTES)
+        num_bytes, limit_bytes = PAGE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+        if limit_bytes != resource.RLIM_INFINITY and limit_bytes < num_bytes:
+            unit_bytes = NUM_RECORDS * mmap.ALLOCATIONGRANULARITY
+            num_bytes = limit_bytes - (limit_bytes - HEADER_BYTES) % unit_bytes
+        os.ftruncate(fd, num_bytes)
         page = cls(fd)
         page._words[_GENERATION] = -1
         page._words[_PERSISTED] = -1
@@ -307,9 +314,9 @@ class Page:
             device_bytes: the room for a ticket and a tail, in whole words.
 
         Returns:
-            The number of its area. None: it is larger than MAX_STATE_BYTES, and is not kept.
+            The number of its area. None: it is larger than `area_bytes`, and is not kept.
         """
-        if len(data) + device_bytes > MAX_STATE_BYTES:
+        if len(data) + device_bytes > self.area_bytes:
             return None
         self._words[_SEQUENCE] += 1
         self._write(area := self.next_area(step), self._words[_SEQUENCE], step, data, device_bytes)
@@ -318,7 +325,7 @@ class Page:
     def next_area(self, step: int) -> int:
         """Return the area that `keep` would overwrite."""
         words, to_spare = self._words, dict(_NUM_SPARED)
-        for record in sorted(_RECORD_STARTS, key=words.__getitem__)[::-1]:
+        for record in sorted(_STARTS, key=words.__getitem__)[::-1]:
             if words[record] and to_spare.get(distance := step - words[record + 1]):
                 to_spare[distance] -= 1
             else:
@@ -330,38 +337,26 @@ class Page:
         return self._words[area] * 0x9E3779B97F4A7C15 % 2**63
 
     def map_areas(self, num_bytes: int) -> dict[int, mmap.mmap]:
-        """Return a new mapping of the first bytes of each area that `keep` uses."""
-        return {a: mmap.mmap(self.fd, num_bytes, offset=_area_of(a)) for a in _RECORD_STARTS}
+        """Return a new mapping of the first bytes of each area."""
+        return {a: mmap.mmap(self.fd, num_bytes, offset=self._start_of(a)) for a in _STARTS}
+
+    def _start_of(self, record: int) -> int:
+        """Return the position of the first byte in the area of a record."""
+        return HEADER_BYTES + _STARTS.index(record) * self.area_bytes
 
     def _write(
         self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
     ) -> None:
         words, end = self._words, device_bytes + len(data)
         if (area := self._areas.get(record)) is None or len(area) < end:
-            num_bytes = min(2 * end + TICKET_BYTES, AREA_BYTES)
-            area = self._areas[record] = mmap.mmap(self.fd, num_bytes, offset=_area_of(record))
+            num_bytes = min(2 * end + TICKET_BYTES, self.area_bytes)
+            area = mmap.mmap(self.fd, num_bytes, offset=self._start_of(record))
+            self._areas[record] = area
         words[record] = 0  # the record is invalid while it is being written
         area[:TICKET_BYTES] = NO_TICKET
         area[device_bytes:end] = data
         words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
         words[record + 4], words[record] = device_bytes, sequence
-
-    def pin(self, step: int, data: bytes, others: Collection[int] = ()) -> int | None:
-        """Keep the state of a step that is in a memory checkpoint. Return the same as `keep`.
-
-        Args:
-            others: further steps of which the node has a memory checkpoint. If they are pinned,
-                they stay so.
-        """
-        if len(data) > MAX_STATE_BYTES:
-            return None
-        pinned = [(self._words[its + 1] in others, self._words[its], its) for its in _PIN_STARTS]
-        _, _, record = min((bool(age) and is_kept, age, its) for is_kept, age, its in pinned)
-        self._write(record, max(age for _, age, _ in pinned) + 1, step, data)
-        for other in _PIN_STARTS:
-            if other != record and self._words[other + 1] == step:
-                self._words[other] = 0  # one step must not take the places of the others
-        return record
 
     # ------------------------------------------------------------ reader (agent, next worker)
 
@@ -439,28 +434,16 @@ class Page:
             if (data := self._read_record(record, step)) is not None:
                 yield data
 
-    def all_pinned(self) -> Iterator[tuple[int, int, bytes]]:
-        """Yield the area, the step and the small state of each intact pin, oldest first."""
-        for record in sorted(_PIN_STARTS, key=self._words.__getitem__):
-            step = self._words[record + 1]
-            if (data := self._read_record(record, step)) is not None:
-                yield record, step, data
-
     def _read_record(self, record: int, step: int) -> bytes | None:
         words = self._words[record : record + _RECORD_WORDS].tolist()
         sequence, its_step, length, checksum, device_bytes = words
-        is_within = 0 <= device_bytes <= device_bytes + length <= MAX_STATE_BYTES
+        is_within = 0 <= device_bytes <= device_bytes + length <= self.area_bytes
         if sequence <= 0 or its_step != step or not is_within or device_bytes % TICKET_BYTES:
             return None
-        start = _area_of(record)
+        start = self._start_of(record)
         if of_device := os.pread(self.fd, device_bytes, start):
             numbers = memoryview(of_device).cast("Q")
             if numbers[0] != sum(numbers[1:], self.ticket_base(record)) % 2**64:
                 return None
         data = os.pread(self.fd, length, start + device_bytes)
         return data + of_device[TICKET_BYTES:] if zlib.crc32(data) == checksum else None
-
-
-def _area_of(record: int) -> int:
-    """Return the position of the first byte in the area of a record."""
-    return HEADER_BYTES + _STARTS.index(record) * AREA_BYTES

@@ -1,9 +1,10 @@
 """Copies the small state of a rank to the next node, so that it survives the node of the rank.
 
 The agent of the next node holds a second page for the rank, the *peer page*. The rank sends each
-record that it writes to its own page, and that agent writes the record to the peer page. So a node
-sends to one other node, however large the job is. The agents open and authenticate the connection.
-It runs over their network, which still works if the link for the training is down.
+record that it writes to its own page, and that agent writes the record to the peer page. A record
+for a memory checkpoint goes to its store instead. So a node sends to one other node, however large
+the job is. The agents open and authenticate the connection. It runs over their network, which still
+works if the link for the training is down.
 
 **A record leaves before the vote.** A rank writes the record of a step before it lets other
 ranks commit this step, and it gives the record to the kernel in the same call. So if any rank has
@@ -29,7 +30,9 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.protocol.page import MAX_STATE_BYTES, Page
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.budget import Turn
+from resilient.protocol.page import AREA_BYTES, Page
 
 RECONNECT_S = 1.0
 """Time between two attempts to connect."""
@@ -37,16 +40,16 @@ SEND_TIMEOUT_S = 1.0
 """The longest wait for unsent records, at the beginning and at the end of a generation."""
 
 _HEAD = struct.Struct("!II")  # the length and the checksum of a `_Write`
-_MAX_WRITE_BYTES = MAX_STATE_BYTES + (1 << 16)
+_MAX_WRITE_BYTES = AREA_BYTES + (1 << 16)
 _RECEIVE_BYTES = 1 << 16
 
 
 class _Write(msgspec.Struct, frozen=True, array_like=True):
-    """A call of `Page.keep`, or of `Page.pin` if there are `others`."""
+    """A call of `Page.keep`, or a record for the checkpoint with this label."""
 
     step: int
     data: bytes
-    others: tuple[int, ...] | None
+    label: StateCopy | None
 
 
 _encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(_Write)
@@ -56,7 +59,7 @@ class RecordSender:
     """Sends the records of one rank in one generation.
 
     If the next node is slow, a newer record replaces the unsent one from the same area of the page.
-    So the records that wait never take more memory than the page.
+    So the records that wait never take more memory than they do on this node.
 
     Args:
         connect: waits for a new connection to the next node. None: there is none now.
@@ -65,27 +68,38 @@ class RecordSender:
     def __init__(self, connect: Callable[[], socket.socket | None]) -> None:
         self._connect = connect
         self._changed = threading.Condition()
-        self._messages: dict[int, bytes] = {}  # by area, oldest first
-        self._unsent: dict[int, bytes] = {}
+        self._messages: dict[int | Turn, bytes] = {}  # by area or turn, oldest first
+        self._unsent: dict[int | Turn, bytes] = {}
         self._rest = memoryview(b"")  # of the message that has begun
         self._socket: socket.socket | None = None
         self._has_failed = self._is_closed = False
         threading.Thread(target=self._run, name="resilient-records", daemon=True).start()
 
-    def send(
-        self, area: int, step: int, data: bytes, others: Collection[int] | None = None
-    ) -> None:
-        """Send the record that was written to this area of the page. This never blocks.
+    def send(self, area: int, step: int, data: bytes) -> None:
+        """Send the record that was written to this area of the page. This never blocks."""
+        self._send(area, _Write(step, data, None))
+
+    def send_stored(self, label: StateCopy, data: bytes, turns: Collection[Turn]) -> None:
+        """Send the record for a memory checkpoint. This never blocks.
 
         Args:
-            others: see `Page.pin`. None: the record is not pinned.
+            turns: those whose records this node still has. Only they are ever sent again.
         """
-        body = _encoder.encode(_Write(step, data, None if others is None else tuple(others)))
+        with self._changed:
+            for key in [key for key in self._messages if isinstance(key, tuple)]:
+                if key not in turns:
+                    del self._messages[key]
+                    self._unsent.pop(key, None)
+        if len(data) <= AREA_BYTES:
+            self._send(label.turn, _Write(label.step, data, label))
+
+    def _send(self, key: int | Turn, write: _Write) -> None:
+        body = _encoder.encode(write)
         message = _HEAD.pack(len(body), zlib.crc32(body)) + body
         with self._changed:
-            for by_area in (self._messages, self._unsent):
-                by_area.pop(area, None)
-                by_area[area] = message
+            for by_key in (self._messages, self._unsent):
+                by_key.pop(key, None)
+                by_key[key] = message
             self._write()
             if self._rest:
                 self._changed.notify_all()
@@ -150,10 +164,16 @@ class RecordSender:
 
 
 class RecordReceiver:
-    """Writes the records that arrive through one connection to a peer page."""
+    """Writes the records that arrive through one connection to a peer page.
 
-    def __init__(self, connection: socket.socket, page: Page) -> None:
-        self.connection, self._page = connection, page
+    Args:
+        store: takes each record for a memory checkpoint, after its label.
+    """
+
+    def __init__(
+        self, connection: socket.socket, page: Page, store: Callable[[StateCopy, bytes], None]
+    ) -> None:
+        self.connection, self._page, self._store = connection, page, store
         self._received = bytearray()
 
     def receive(self) -> bool:
@@ -170,10 +190,10 @@ class RecordReceiver:
             raise ConnectionError("the rank has closed the connection")
         self._received += data
         while (write := self._next_write()) is not None:
-            if write.others is None:
+            if write.label is None:
                 self._page.keep(write.step, write.data)
             else:
-                self._page.pin(write.step, write.data, write.others)
+                self._store(write.label, write.data)
         return True
 
     def _next_write(self) -> _Write | None:

@@ -189,7 +189,8 @@ class LeaveRandom(Message, frozen=True):
     """Write the small state of a rank, which may not have done so itself.
 
     It becomes a part of the checkpoint for which `Persist` follows. The progress page of
-    the rank is attached, as with `Start`.
+    the rank is attached, as with `Start`. Without a page, write all records of this step that the
+    store of the node has.
 
     is_peer_page: its peer page is attached instead, which may lack the newest record.
     """

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumePoint, StateCopy
+from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
 from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
@@ -34,9 +35,8 @@ from resilient.state.committed_step.skips import SkippedSteps
 from resilient.state.committed_step.sources import Sources
 from resilient.state.copies import checkpoint_writer
 from resilient.state.copies.arena import Arena
-from resilient.state.copies.memory_checkpoint import (
-    MemoryCheckpoints,
-)
+from resilient.state.copies.held_image import ImageHolder
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import estimate_bytes
 from resilient.state.manifest import Mesh, Placement
 from resilient.state.objects.registry import ProtectedObjects
@@ -63,6 +63,7 @@ class Protected:
         checks_finite: see `PoisonCheck.is_on`.
         checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
             small state there, for the rank that writes a checkpoint. It may be set later.
+        temporary_directory: see `ImageHolder`.
     """
 
     def __init__(
@@ -76,11 +77,16 @@ class Protected:
         verify_every: int = 0,
         arena: Arena | None = None,
         checks_finite: bool = False,
+        temporary_directory: str = "",
     ) -> None:
         note = note or (lambda line: None)
-        context = RankContext(page, note, memory_checkpoints, checkpoint_directory, verify_every)
-        self.context, context.arena = context, arena
-        self.rank_state = RankState(page, note, has_derived_random=derived_random)
+        memory = None if memory_checkpoints is None else memory_checkpoints.memory
+        holder = ImageHolder(memory, temporary_directory, note)
+        self.context = context = RankContext(
+            page, note, memory_checkpoints, checkpoint_directory, verify_every, holder, arena=arena
+        )
+        store = None if memory is None else LooseImages(memory)
+        self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
         self.rank_state.withholds = context.withholds
         self.rank_state.verdict = lambda: context.verdict
         self.live = live = LiveState(context, self.rank_state)
@@ -112,6 +118,7 @@ class Protected:
         resume_point: ResumePoint,
         rank: int,
         world_size: int,
+        local_rank: int | None = None,
         generation: int = -1,
         group: Any = None,
         mesh: Mesh | None = None,
@@ -126,6 +133,7 @@ class Protected:
         Args:
             objects: the protected objects by name.
             resume_point: the resume point.
+            local_rank: the place of this rank on its node. None: it is equal to the rank.
             generation: the new generation. The state that is kept from now on belongs to it.
             group: the process group of all ranks, or None if there is only one rank.
             mesh: the sizes of the new mesh, or None if the job has no mesh.
@@ -158,6 +166,7 @@ class Protected:
         )
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
+        self.rank_state.local_rank = rank if local_rank is None else local_rank
         self.rank_state.attach(
             modules | registry.of_rank,
             registry.replicated(),
@@ -257,6 +266,7 @@ class Protected:
         It also releases the user's objects, which may keep the process groups of the generation
         open.
         """
+        self.memory.end_training()
         self.settle()
         if self.live.committed is not None and self.context.withholds(self.live.committed.step):
             self.sources.give_up()
@@ -275,6 +285,7 @@ class Protected:
     def release(self) -> None:
         """Release the user's objects at the end of a generation. The state of the last commit is
         kept."""
+        self.memory.end_training()
         for hook in self._hooks:
             hook.remove()
         self._hooks = []

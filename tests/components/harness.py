@@ -24,7 +24,7 @@ from resilient import imports
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.resolver import without_name_servers
 from tests.support.clock import Deadline

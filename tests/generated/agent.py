@@ -24,7 +24,7 @@ from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.arenas import NodeArenas
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.ranks import bit, full
 from resilient.protocol.resume_point import choose_copies, newest_resume_point

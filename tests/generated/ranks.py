@@ -36,7 +36,7 @@ from resilient.process.agent_client import AgentClient
 from resilient.process.watcher import Watcher
 from resilient.protocol import startup
 from resilient.protocol.node_memory.arenas import NodeArenas
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.protect import Protected
 from resilient_run.zygote.zygote import die_with_parent
 from tests.generated import inside

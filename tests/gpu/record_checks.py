@@ -203,7 +203,7 @@ def after_a_bad_verdict_the_record_from_before_the_vote_counts() -> None:
 def a_lost_node_leaves_the_values_of_the_host_and_names_the_others() -> None:
     rank, new, peer, (ours, theirs) = Rank(), Rank(num_steps=0), Page.create(), socket.socketpair()
     rank.state.rank_state.writer.sender = RecordSender(lambda: ours)
-    receiver = RecordReceiver(theirs, peer)
+    receiver = RecordReceiver(theirs, peer, lambda label, record: None)
 
     def newest() -> bytes | None:
         receiver.receive()

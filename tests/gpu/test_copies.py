@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage, view_of

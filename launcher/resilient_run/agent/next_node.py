@@ -15,7 +15,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient_run.decisions.cluster.log import NodeArrived
 from resilient_run.network import peers
 

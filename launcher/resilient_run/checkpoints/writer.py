@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote.zygote import SignalGroup
@@ -110,7 +110,7 @@ class WriterProcess:
         """
         memory, began_s, has_said = self._memory, time.monotonic(), False
         memory.mark_stale()
-        memory.enter(-1)  # nothing is sent to other nodes any more
+        memory.end_transfers()
         self.poll()
         while self._channel is not None and (memory.submitted() or memory.persisted_step):
             waited_s = time.monotonic() - began_s

@@ -4,7 +4,7 @@ This code runs in the writer processes. Each node sends to the next one in `Plan
 is lost only if two neighbours fail at the same time. The agents open and authenticate a connection
 for each checkpoint, and pass it to their writer processes; see agent/next_node.py.
 
-The sender sends the record, the content and a checksum. The receiver confirms the record and the
+The sender sends the entry, the content and a checksum. The receiver confirms the entry and the
 checksum with one byte each. The receiver only fills empty slots. The ranks decide which checkpoints
 are erased, because only they know which step is complete on all nodes; see memory_checkpoint.py.
 
@@ -30,11 +30,13 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 import numpy as np
 
 from resilient.protocol.node_memory.budget import Use
-from resilient.protocol.node_memory.checkpoints import (
+from resilient.protocol.node_memory.images import (
+    IMAGE_WORDS,
     MAX_SHARDS,
     SLOTS_PER_SHARD,
     FrozenPrefix,
-    MemoryCheckpoint,
+    Image,
+    ImageKind,
     NodeMemory,
     is_received,
     slots_of,
@@ -48,14 +50,12 @@ _RETRY_S = 0.02
 _MAX_WORLD_SIZE = 1 << 20
 _ROW_WORDS = 1021  # a prime, because faults often repeat at a distance that is a power of two
 _CHUNK_BYTES = 128 * 8 * _ROW_WORDS
-_RECORD = struct.Struct(f"!{len(MemoryCheckpoint._fields)}q")
-_PREFIX = struct.Struct("!2q")  # a `FrozenPrefix`, which follows the record
+_ENTRY = struct.Struct(f"!{IMAGE_WORDS}q")
+_PREFIX = struct.Struct("!2q")  # a `FrozenPrefix`, which follows the entry
 _CONTINUE, _HAS_FROZEN, _WAIT, _STORED, _NO_MEMORY = b"c", b"f", b"w", b"s", b"m"
 
 
-def send(
-    memory: NodeMemory, checkpoint: MemoryCheckpoint, connect: Callable[[], socket.socket]
-) -> str:
+def send(memory: NodeMemory, checkpoint: Image, connect: Callable[[], socket.socket]) -> str:
     """Send a checkpoint to the next node. Return the reason for a failure, or ""."""
     deadline_s, has_stalled = math.inf, False
     while checkpoint in memory.unsent():
@@ -79,17 +79,17 @@ def send(
     return ""
 
 
-def _send_once(memory: NodeMemory, checkpoint: MemoryCheckpoint, connection: socket.socket) -> bool:
+def _send_once(memory: NodeMemory, checkpoint: Image, connection: socket.socket) -> bool:
     """Return whether the other node has stored the checkpoint."""
     connection.settimeout(TIMEOUT_S)
     frozen = memory.frozen(checkpoint.slot)
-    record = _RECORD.pack(*checkpoint) + _PREFIX.pack(*frozen)
-    connection.sendall(record)
+    entry = _ENTRY.pack(*checkpoint.words) + _PREFIX.pack(*frozen)
+    connection.sendall(entry)
     while (answer := _read(connection, 1)) == _WAIT:
         pass
     if answer not in (_CONTINUE, _HAS_FROZEN):
         return answer == _STORED
-    checksum, first = zlib.crc32(record), frozen.num_bytes if answer == _HAS_FROZEN else 0
+    checksum, first = zlib.crc32(entry), frozen.num_bytes if answer == _HAS_FROZEN else 0
     for start, chunk in _chunks(first, checkpoint.num_bytes):
         memory.read_into(checkpoint.slot, start, chunk)
         checksum = _checksum(chunk, checksum)
@@ -126,9 +126,10 @@ class PeerReceiver:
                 memory.free(surplus - {its.slot for its in memory.checkpoints()})
 
     def _store(self, connection: socket.socket) -> bytes:
-        memory, record = self._memory, _read(connection, _RECORD.size + _PREFIX.size)
-        sent, frozen = _unpack(record)
-        if sent.generation != memory.generation:
+        memory, entry = self._memory, _read(connection, _ENTRY.size + _PREFIX.size)
+        sent, frozen = _unpack(entry)
+        generation = sent.label.generation
+        if generation != memory.generation:
             raise ConnectionError("the checkpoint does not belong to this generation")
         pair = slots_of(sent.slot // SLOTS_PER_SHARD).received
         with self._lock:
@@ -146,13 +147,13 @@ class PeerReceiver:
         @contextmanager
         def as_owner() -> Iterator[None]:
             with self._lock:
-                if self._owners.get(pair) is not connection or sent.generation != memory.generation:
+                if self._owners.get(pair) is not connection or generation != memory.generation:
                     raise ConnectionError("the transfer is out of date")
                 yield
 
         first = self._take_frozen(pair, slot, frozen, connection, as_owner)
         connection.sendall(_HAS_FROZEN if first else _CONTINUE)
-        checksum = zlib.crc32(record)
+        checksum = zlib.crc32(entry)
         for start, chunk in _chunks(first, sent.num_bytes):
             _read_into(connection, chunk)
             checksum = _checksum(chunk, checksum)
@@ -162,7 +163,7 @@ class PeerReceiver:
             raise ConnectionError("the checkpoint was damaged on its way")
         with as_owner():
             memory.set_frozen(slot, frozen)
-            memory.complete(sent._replace(number=time.monotonic_ns(), slot=slot))
+            memory.publish(sent._replace(number=time.monotonic_ns(), slot=slot))
         return _STORED
 
     def _take_frozen(
@@ -186,12 +187,13 @@ class PeerReceiver:
         return frozen.num_bytes if memory.frozen(other) == frozen else 0  # else it was freed
 
 
-def _unpack(record: bytes) -> tuple[MemoryCheckpoint, FrozenPrefix]:
+def _unpack(entry: bytes) -> tuple[Image, FrozenPrefix]:
     """Return what a sender announces. Raise ConnectionError if this is impossible."""
-    sent = MemoryCheckpoint._make(_RECORD.unpack_from(record))
-    frozen = FrozenPrefix._make(_PREFIX.unpack_from(record, _RECORD.size))
-    index = sent.slot // SLOTS_PER_SHARD
-    is_shard = 1 < sent.num_shards <= _MAX_WORLD_SIZE and 0 <= sent.shard < sent.num_shards
+    sent = Image.from_words(_ENTRY.unpack_from(entry))
+    frozen = FrozenPrefix._make(_PREFIX.unpack_from(entry, _ENTRY.size))
+    index, label = sent.slot // SLOTS_PER_SHARD, sent.label
+    is_shard = 1 < label.num_shards <= _MAX_WORLD_SIZE and 0 <= label.shard < label.num_shards
+    is_shard &= sent.kind == ImageKind.CHECKPOINT
     has_size = 0 <= frozen.num_bytes < sent.num_bytes
     if not (is_shard and 0 <= index < MAX_SHARDS and has_size and sent.step >= 0):
         raise ConnectionError("the record is malformed")

@@ -3,7 +3,7 @@
 The zygote starts this process, and no code of the user runs in it. So a checkpoint is completed
 even if all ranks die, and writing it does not compete with the training for the GIL.
 
-The process looks for slots that the ranks have submitted (see protocol/node_memory/checkpoints.py).
+The process looks for slots that the ranks have submitted (see protocol/node_memory/images.py).
 It writes each slot in a thread, because the shards of a node should be written at the same time.
 The process has no state of its own. If it is killed, the agent starts a new process, which finds
 the same slots.
@@ -25,7 +25,7 @@ import torch
 
 from resilient.errors import CheckpointError
 from resilient.process_title import set_process_title
-from resilient.protocol.node_memory.checkpoints import MemoryCheckpoint, NodeMemory
+from resilient.protocol.node_memory.images import Image, NodeMemory
 from resilient.state.copies import checkpoint_writer
 from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
@@ -59,7 +59,7 @@ class SlotWriter:
         self._threads: dict[int, threading.Thread] = {}  # by slot
         self._published: DiskRequest | None = None  # of the last checkpoint
         self._receiver = peer_checkpoint.PeerReceiver(memory)
-        self._sending: set[MemoryCheckpoint] = set()
+        self._sending: set[Image] = set()
         self._warned_generation = -1  # the last generation in which a transfer has failed
 
     def run(self) -> None:
@@ -113,10 +113,10 @@ class SlotWriter:
             raise ConnectionError("that node cannot be reached")
         return socket.socket(fileno=fds[0])
 
-    def _send(self, checkpoint: MemoryCheckpoint) -> None:
+    def _send(self, checkpoint: Image) -> None:
         problem = peer_checkpoint.send(self._memory, checkpoint, self._connect)
-        if problem and self._warned_generation != checkpoint.generation:
-            self._warned_generation = checkpoint.generation
+        if problem and self._warned_generation != checkpoint.label.generation:
+            self._warned_generation = checkpoint.label.generation
             self._say(
                 f"step {checkpoint.step} was not copied to the next node: {problem}. Until a copy "
                 "arrives, the job needs a checkpoint on disk to survive the loss of this node"

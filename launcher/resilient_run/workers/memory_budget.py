@@ -1,18 +1,21 @@
 """Watches the memory budget of a node in its agent; see protocol/node_memory/ledger.py.
 
 It measures the host and the spares. It tells the leader whether the node has room for spares, and
-it tells the user what the node lacks.
+it tells the user what the node lacks. It also frees the held images that have lost their claims.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from concurrent.futures import Future
 
 from resilient.host_memory import private_bytes
 from resilient.protocol import events as ev
 from resilient.protocol.model import Worker
 from resilient.protocol.node_memory.budget import Use, shortage
-from resilient.protocol.node_memory.ledger import Ledger
+from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.node_memory.loose import LooseImages
+from resilient_run.health.threads import in_thread
 from resilient_run.options import Options
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
@@ -23,12 +26,14 @@ class MemoryBudget:
     def __init__(
         self,
         options: Options,
-        ledger: Ledger,
+        memory: NodeMemory,
         zygote: ZygoteChannel,
         see: Callable[[ev.Event], None],
         say: Callable[[str], None],
     ) -> None:
-        self._options, self._ledger, self._zygote = options, ledger, zygote
+        self._options, self._ledger, self._zygote = options, memory.ledger, zygote
+        self._loose = LooseImages(memory)
+        self._sweeping: Future[None] | None = None
         self._see, self._say = see, say
         self._spare_bytes = 0  # the most that a spare has needed, or will probably need
         # A dying process shows no memory, but still has it. So a size counts until the reaping.
@@ -44,6 +49,8 @@ class MemoryBudget:
     def poll(self, processes: Collection[WorkerProcess]) -> None:
         """Measure the node with these workers, and report what has changed."""
         config, ledger = self._options.config, self._ledger
+        if (self._sweeping is None or self._sweeping.done()) and self._loose.abandoned():
+            self._sweeping = in_thread(self._loose.sweep)
         self._sizes = {
             its.worker: max(self._own_bytes(its), self._sizes.get(its.worker, 0))
             for its in processes

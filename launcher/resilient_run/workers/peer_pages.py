@@ -1,7 +1,7 @@
 """Holds the small state of the ranks of the previous node; see resilient/protocol/peer_page.py.
 
-A peer page belongs to a rank, and not to a process. So it keeps the records for the memory
-checkpoints when the rank moves, and it stays when the node of the rank is lost.
+A peer page belongs to a rank, and not to a process. So it stays when the rank moves, or when its
+node is lost. The records for the memory checkpoints go to the store of this node.
 """
 
 from __future__ import annotations
@@ -10,7 +10,11 @@ import asyncio
 import os
 import socket
 from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
 
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordReceiver
 
@@ -21,7 +25,8 @@ MAX_FORMER = 32
 class PeerPages:
     """The peer pages of this node."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: LooseImages) -> None:
+        self._store = store
         self._pages: dict[int, Page] = {}  # by rank, in the order of their newest connections
         self._receivers: dict[int, RecordReceiver] = {}
 
@@ -32,13 +37,18 @@ class PeerPages:
         page = self._pages.pop(rank) if rank in self._pages else Page.create("peer")
         self._pages[rank] = page
         connection = socket.socket(fileno=os.dup(fd))
-        self._receivers[rank] = RecordReceiver(connection, page)
+        self._receivers[rank] = RecordReceiver(connection, page, partial(self._keep, rank))
         asyncio.get_running_loop().add_reader(connection, self._read, rank)
         for former in [its for its in self._pages if its not in self._receivers][:-MAX_FORMER]:
             self._pages.pop(former).close()
 
+    def _keep(self, rank: int, label: StateCopy, record: bytes) -> None:
+        with suppress(OSError):  # a restore that lacks this record says so
+            self._store.keep_record(label, rank, RECEIVED, record)
+
     def of_step(self, step: int) -> Iterator[Page]:
-        """Yield the pages on which small state of this step has arrived."""
+        """Yield the pages on which small state of this step has arrived. Afterwards, the store has
+        all records that have arrived."""
         for rank, page in self._pages.items():
             self._read_all(rank)
             if page.kept(step) is not None:

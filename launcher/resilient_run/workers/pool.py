@@ -41,7 +41,8 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.node_memory.arenas import NodeArenas
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
 from resilient.protocol.startup import CODE_VERSION
@@ -145,14 +146,14 @@ class WorkerPool:
         self.network_variables: Mapping[str, str] = {}
         self.is_warm: asyncio.Future[None] | None = None
         self.detector = Detector(options.limits)
-        self.rank_pages, self.peer_pages = RankPages(), PeerPages()
         self._trains_on: wire.TrainsOn | None = None
         self._connect = connect
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
         self._memory = NodeMemory.create(options.num_slots)
         self._arenas = NodeArenas.create(options.num_slots)
-        self._budget = MemoryBudget(options, self._memory.ledger, zygote, self._see, say)
+        self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self._memory))
+        self._budget = MemoryBudget(options, self._memory, zygote, self._see, say)
         self._unfit_gpus: set[int] = set()  # by local rank
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
         self.injected = InjectedFaults(options.injections)
@@ -396,6 +397,8 @@ class WorkerPool:
 
     def _close_workers(self, effect: ev.Close) -> None:
         self._report_services()
+        self._memory.end_transfers()
+        in_thread(self._memory.free_except, ())  # the rest of the script may need this memory
         for worker in effect.workers:
             self._send(worker, wire.ReturnFromMain())
         self.detector.close(time.monotonic())
@@ -524,7 +527,8 @@ class WorkerPool:
         """Have a worker write a checkpoint.
 
         A rank may have died, or found the disk full, before it has written its small state. So the
-        worker first gets the progress pages of the ranks of this node, and the peer pages.
+        worker first gets the progress pages of the ranks of this node, and the peer pages. The
+        records in the store come last, because a page may have a newer one.
         """
         if (effect.attempt, effect.step) != self._pages_given:  # once for all writers of the node
             self._pages_given = effect.attempt, effect.step
@@ -532,6 +536,7 @@ class WorkerPool:
                 self._send(effect.worker, wire.LeaveRandom(effect.step), (page.fd,))
             for page in self.peer_pages.of_step(effect.step):
                 self._send(effect.worker, wire.LeaveRandom(effect.step, True), (page.fd,))
+            self._send(effect.worker, wire.LeaveRandom(effect.step))
         self._send(effect.worker, effect)
 
     def stopped_among(self, workers: tuple[Worker, ...]) -> tuple[Worker, ...]:

@@ -93,7 +93,7 @@ class WorkerProcess:
             WireError: the worker has sent something that is not a message.
         """
         try:
-            data, fds, flags, _ = socket.recv_fds(self.socket, zg.MAX_DATAGRAM_BYTES, 3)
+            data, fds, flags, _ = socket.recv_fds(self.socket, zg.MAX_DATAGRAM_BYTES, 4)
         except (BlockingIOError, ConnectionResetError):
             return None
         if not data:

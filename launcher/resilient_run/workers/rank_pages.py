@@ -40,16 +40,16 @@ class RankPages:
     def predecessor(self, plan: Plan, rank: int, worker: Worker) -> Page | None:
         """Return the page with the state of this rank at the resume point of the plan.
 
+        If no page has this step, the newest one that knows the memory of the rank serves.
+
         None: there is no such page, or the worker has restored its own state before. A worker that
         has had the rank before but has not restored its state still needs the page.
         """
-        held = self._by_rank.get(rank, [])
         if worker in self._restored:
             return None
-        for former, page in reversed(held):
-            if former != worker and page.kept(plan.resume_point.step) is not None:
-                return page
-        return None
+        pages = [page for former, page in self._by_rank.get(rank, [])[::-1] if former != worker]
+        with_step = (page for page in pages if page.kept(plan.resume_point.step) is not None)
+        return next(with_step, None) or next((page for page in pages if page.needed_bytes), None)
 
     def outside(self, plan: Plan) -> list[Page]:
         """Return the pages with small state of the resume point whose workers have no rank."""

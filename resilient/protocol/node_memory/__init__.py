@@ -1,9 +1,10 @@
 """The memory that the agent of a node holds, so that a state outlives its ranks. Begin to read at
-checkpoints.py.
+images.py.
 
-    checkpoints.py   the slots with the memory checkpoints, also with those of the previous node
-    arenas.py        the memory in which a rank without a replica trains
-    files.py         the files in which both of them lie
-    budget.py        decides which slots the node keeps, and whether it has spares
-    ledger.py        the facts for this decision, which all processes of the node share
+    images.py   the store, with its table and the slots for the memory checkpoints
+    loose.py    its other slots, for records, for a result, and for the state of a new process
+    arenas.py   the memory in which a rank without a replica trains
+    files.py    the files in which the store and the arenas lie
+    budget.py   decides which images the node keeps, and whether it has spares
+    ledger.py   the facts for this decision, which all processes of the node share
 """

@@ -28,8 +28,8 @@ from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
-from resilient.protocol.model import StateCopy
-from resilient.protocol.node_memory.files import RegionFiles
+from resilient.protocol.model import LABEL_WORDS, StateCopy
+from resilient.protocol.node_memory.files import FLOCK, RegionFiles
 
 MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
@@ -40,7 +40,6 @@ REQUEST, DONE = struct.Struct("3q"), b"."
 """A request to the keeper has its kind, a start and an end. An empty answer is a refusal."""
 KEEPER_TIMEOUT_S = 10.0
 
-_LOCK = struct.Struct("hhqqi4x")  # `struct flock` of Linux
 _NAME = "resilient-arenas"
 
 
@@ -52,9 +51,9 @@ class ArenaRecord(NamedTuple):
         pid: of the last process that has used the arena. 0: the arena is empty.
         description_bytes, description_crc: of the description at the start of the arena.
         gpu: the local rank whose GPU has blocks of the arena, or -1.
-        step, generation, shard, num_shards, sharding_id, num_sections: see `StateCopy`.
         side: 0 or 1. Each side has room for a description and for a ticket.
         ticket: the number that the GPU must have written. 0: the seal needs no ticket.
+        label: says which state the arena has.
     """
 
     is_sealed: bool = False
@@ -62,22 +61,20 @@ class ArenaRecord(NamedTuple):
     description_bytes: int = 0
     description_crc: int = 0
     gpu: int = -1
-    step: int = 0
-    generation: int = -1
-    shard: int = 0
-    num_shards: int = 0
-    sharding_id: int = 0
-    num_sections: int = 0
     side: int = 0
     ticket: int = 0
+    label: StateCopy = StateCopy(0, "arena")
 
-    @property
-    def label(self) -> StateCopy:
-        shard = self.shard, self.num_shards, self.sharding_id
-        return StateCopy(self.step, "arena", self.generation, *shard, self.num_sections)
+    def pack(self) -> bytes:
+        return _RECORD.pack(*self[:-1], *self.label.words)
+
+    @classmethod
+    def from_words(cls, words: Sequence[int]) -> ArenaRecord:
+        label = StateCopy.from_words(words[-LABEL_WORDS:], "arena")
+        return cls._make((*words[:-LABEL_WORDS], label))
 
 
-_RECORD = struct.Struct(f"{len(ArenaRecord._fields)}q24x")
+_RECORD = struct.Struct(f"{len(ArenaRecord._fields) - 1 + LABEL_WORDS}q24x")
 _PAIR_BYTES = 2 * _RECORD.size  # the newest record and the one before; no pair crosses a page
 TICKETS = range(MAX_ARENAS * _PAIR_BYTES, MAX_ARENAS * (_PAIR_BYTES + 16))
 """The positions of the tickets, which are one word for each side of each arena."""
@@ -109,7 +106,8 @@ class NodeArenas(RegionFiles):
     @classmethod
     def create(cls, num_ranks: int = 1) -> NodeArenas:
         """Create the empty memory, in the agent. Each of so many ranks may leave an orphan."""
-        (arenas := cls(os.memfd_create(_NAME, os.MFD_CLOEXEC)))._add_files(_NAME, 2 * num_ranks)
+        arenas = cls(os.memfd_create(_NAME, os.MFD_CLOEXEC))
+        arenas._add_files(_NAME, range(1, 1 + 2 * num_ranks))
         return arenas
 
     def records(self) -> dict[int, ArenaRecord]:
@@ -119,7 +117,7 @@ class NodeArenas(RegionFiles):
         found = {}
         for index in compress(range(MAX_ARENAS), words[1 :: _PAIR_BYTES // 8]):  # those with a pid
             pair = data[index * _PAIR_BYTES : (index + 1) * _PAIR_BYTES]
-            newest, before = map(ArenaRecord._make, _RECORD.iter_unpack(pair))
+            newest, before = map(ArenaRecord.from_words, _RECORD.iter_unpack(pair))
             found[index] = newest._replace(is_sealed=False)
             for record in (before, newest) if newest.is_sealed else ():
                 if record.is_sealed and record.ticket in (0, tickets[2 * index + record.side]):
@@ -132,7 +130,7 @@ class NodeArenas(RegionFiles):
         Args:
             before: counts instead, for as long as the ticket of the new record is missing.
         """
-        data = _RECORD.pack(*record) + _RECORD.pack(*(before or ArenaRecord()))
+        data = record.pack() + (before or ArenaRecord()).pack()
         os.pwrite(self.fd, data, index * _PAIR_BYTES)
 
     def unseal(self, index: int) -> None:
@@ -175,8 +173,8 @@ class NodeArenas(RegionFiles):
         return {index: its for index, its in self.abandoned().items() if its.is_sealed}
 
     def _has_owner(self, index: int) -> bool:
-        wish = _LOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _PAIR_BYTES, 1, 0)
-        kind, *_ = _LOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, wish))
+        wish = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _PAIR_BYTES, 1, 0)
+        kind, *_ = FLOCK.unpack(fcntl.fcntl(self.fd, fcntl.F_GETLK, wish))
         return index in self._owned or kind != fcntl.F_UNLCK
 
     # ------------------------------------------------------------ memory

@@ -3,12 +3,15 @@
 The *budget* follows from the moment at which the node has had the least room. So it never grows
 again, and an evaluation that comes once in an hour finds its memory. Each *use* gets all that it
 wishes, or nothing, because a step can be restored only from all of its shards.
+
+Some images are *held*: they are the only copy of what they have, so they are never given up. A
+large one gets memory only if it displaces no use; see loose.py.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 SHARE_AT_START = 0.04
@@ -17,6 +20,13 @@ left over if the limit is 1.05 times the peak."""
 
 GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 """The margin that stays free: a part of the training's peak, and a part of the limit."""
+
+NUM_NEW_TURNS = 4
+"""The records of so many turns stay without a checkpoint. It may be in progress, or be on another
+node or on its way to the disk."""
+
+Turn = tuple[int, int]
+"""See `StateCopy.turn`."""
 
 
 class Use(enum.IntEnum):
@@ -50,13 +60,15 @@ class Room(NamedTuple):
 
     Attributes:
         limit_bytes: the limit of the cgroup, or else the memory of the machine.
-        left_bytes: the memory that was free, or taken by a `Use`.
+        left_bytes: the memory that was free, or taken by a `Use` or by held images.
         has_trained: the node has made its first steps.
+        held_bytes: the memory that held images have now.
     """
 
     limit_bytes: int
     left_bytes: int
     has_trained: bool
+    held_bytes: int = 0
 
     @property
     def peak_bytes(self) -> int:
@@ -64,11 +76,17 @@ class Room(NamedTuple):
         return max(self.limit_bytes - self.left_bytes, 0)
 
     @property
-    def budget_bytes(self) -> int:
-        """The memory for all uses. A small job gets half of the rest even on a full machine."""
+    def safe_bytes(self) -> int:
+        """The memory that is left beside the margin and the held images. A small job gets half of
+        the rest even on a full machine."""
         margin = GROWTH * self.peak_bytes + SHARE_FOR_KERNEL * self.limit_bytes
-        budget = max(self.left_bytes - margin, self.left_bytes / 2)
-        return int(budget if self.has_trained else min(budget, SHARE_AT_START * self.limit_bytes))
+        return max(int(max(self.left_bytes - margin, self.left_bytes / 2)) - self.held_bytes, 0)
+
+    @property
+    def budget_bytes(self) -> int:
+        """The memory for all uses."""
+        at_start = int(SHARE_AT_START * self.limit_bytes)
+        return self.safe_bytes if self.has_trained else min(self.safe_bytes, at_start)
 
 
 def retain(wishes: Wishes, room: Room) -> frozenset[Use]:
@@ -84,6 +102,34 @@ def retain(wishes: Wishes, room: Room) -> frozenset[Use]:
         if not is_useless and _num_bytes(wishes, wanted) <= room.budget_bytes:
             kept.add(use)
     return frozenset(kept)
+
+
+def is_over(wishes: Wishes, taken: Mapping[int, int], room: Room) -> bool:
+    """Return whether the refused uses must free their slots. If they only may not grow, they keep
+    what they have.
+
+    Args:
+        taken: the bytes that each slot has now.
+    """
+    return _promised_bytes(wishes, taken, room) > room.budget_bytes
+
+
+def admits(num_bytes: int, wishes: Wishes, taken: Mapping[int, int], room: Room) -> bool:
+    """Return whether the node has room to hold a further image. taken: see `is_over`."""
+    return _promised_bytes(wishes, taken, room) + num_bytes <= room.safe_bytes
+
+
+def retain_records(of_records: Collection[Turn], of_checkpoints: Collection[Turn]) -> set[Turn]:
+    """Return the turns whose records stay. A checkpoint always keeps the records of its ranks."""
+    newest = sorted(set(of_records))[-NUM_NEW_TURNS:]
+    return {turn for turn in of_records if turn in newest or turn in of_checkpoints}
+
+
+def _promised_bytes(wishes: Wishes, taken: Mapping[int, int], room: Room) -> int:
+    sizes = dict(taken)
+    for use in retain(wishes, room):
+        sizes.update(wishes[use])
+    return sum(sizes.values())
 
 
 def _num_bytes(wishes: Wishes, uses: set[Use]) -> int:

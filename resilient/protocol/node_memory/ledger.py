@@ -4,8 +4,8 @@ Each process writes what it wishes, and measures the host before it takes memory
 measures at each poll. All of them then ask budget.py, and get the same answer without a message or
 a lock. Whoever has taken memory gives it up again, at a moment when nobody reads it:
 
-* A rank frees its own slots after a commit, and erases the records of the received ones.
-* The writer process frees the received slots that have no record.
+* A rank frees its own slots while it trains, and erases the entries of the received ones.
+* The writer process frees the received slots that have no entry.
 * The agent has the leader end the spares.
 """
 
@@ -15,17 +15,20 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from resilient.host_memory import total_and_free_bytes
-from resilient.protocol.node_memory.budget import Room, Use, Wishes, retain
+from resilient.protocol.node_memory.budget import Room, Use, Wishes, admits, is_over, retain
 
 MAX_SLOTS = 640
+"""The number of slots for shards."""
+LOOSE_SLOTS = range(MAX_SLOTS, MAX_SLOTS + 2048)
+"""The slots for held images, which follow them; see loose.py."""
 
 _OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DISK
 _NO_SLOT = -1  # for the spares
 # Single words are followed by arrays, which have one entry for each slot.
 _LIMIT, _LEFT, _LEFT_BEFORE_RECOVERY, _HAS_TRAINED, _IS_SHORT = range(5)
 _SPARES_WISHED, _SPARES_TAKEN, _TAKEN = range(5, 8)
-_WISHED = {use: _TAKEN + (1 + index) * MAX_SLOTS for index, use in enumerate(_OF_SLOTS)}
-NUM_WORDS = _TAKEN + (1 + len(_OF_SLOTS)) * MAX_SLOTS
+_WISHED = {use: _TAKEN + LOOSE_SLOTS.stop + i * MAX_SLOTS for i, use in enumerate(_OF_SLOTS)}
+NUM_WORDS = max(_WISHED.values()) + MAX_SLOTS
 
 
 class Ledger:
@@ -59,16 +62,21 @@ class Ledger:
         self._words[_TAKEN + slot] = num_bytes
 
     def slots(self) -> range:
-        """Return the slots up to the last one that has memory."""
+        """Return the slots of shards, up to the last one that has memory."""
         return range(self._length(_TAKEN))
+
+    def held(self) -> dict[int, int]:
+        """Return the bytes of each loose slot that has memory."""
+        return self._array(_TAKEN, LOOSE_SLOTS)
 
     def set_spares(self, wished_bytes: int, taken_bytes: int) -> None:
         self._words[_SPARES_WISHED], self._words[_SPARES_TAKEN] = wished_bytes, taken_bytes
 
     @property
     def total_bytes(self) -> int:
-        """The memory that all uses have taken."""
-        return self._words[_SPARES_TAKEN] + sum(self._array(_TAKEN).values())
+        """The memory that all uses and the held images have taken."""
+        of_slots = *self._array(_TAKEN).values(), *self.held().values()
+        return self._words[_SPARES_TAKEN] + sum(of_slots)
 
     def note_training(self) -> None:
         """Note that the training has made the first steps of its generation."""
@@ -87,12 +95,13 @@ class Ledger:
     def has_trained(self) -> bool:
         return bool(self._words[_HAS_TRAINED])
 
-    def _length(self, start: int) -> int:
-        return -(-len(self._words[start : start + MAX_SLOTS].tobytes().rstrip(b"\0")) // 8)
+    def _length(self, start: int, size: int = MAX_SLOTS) -> int:
+        return -(-len(self._words[start : start + size].tobytes().rstrip(b"\0")) // 8)
 
-    def _array(self, start: int) -> dict[int, int]:
-        values = self._words[start : start + self._length(start)].tolist()
-        return {slot: value for slot, value in enumerate(values) if value}
+    def _array(self, start: int, slots: range = range(MAX_SLOTS)) -> dict[int, int]:
+        start += slots.start
+        values = self._words[start : start + self._length(start, len(slots))].tolist()
+        return {slot: value for slot, value in enumerate(values, slots.start) if value}
 
     def read(self) -> tuple[Wishes, Room]:
         """Return the arguments for the functions of budget.py. A slot never shrinks."""
@@ -102,28 +111,33 @@ class Ledger:
                 wishes[use] = {slot: max(its, words[_TAKEN + slot]) for slot, its in sizes.items()}
         if num_bytes := words[_SPARES_WISHED]:
             wishes[Use.SPARES] = {_NO_SLOT: num_bytes}
-        return wishes, Room(words[_LIMIT], words[_LEFT], self.has_trained)
+        held_bytes = sum(self.held().values())
+        return wishes, Room(words[_LIMIT], words[_LEFT], self.has_trained, held_bytes)
 
     # ------------------------------------------------------------ the answers
 
-    def refused(self) -> frozenset[Use]:
-        """Measure the host, and return the uses whose wishes do not fit."""
+    def _measure(self) -> tuple[Wishes, Room]:
         words, before_bytes = self._words, self.total_bytes
         with suppress(OSError):  # the last measurement stays
             limit_bytes, free_bytes = total_and_free_bytes()
             left_bytes = free_bytes + max(before_bytes, self.total_bytes)
             if not words[_LIMIT] or left_bytes < words[_LEFT]:
                 words[_LEFT], words[_LIMIT] = left_bytes, limit_bytes
-        wishes, room = self.read()
-        kept = retain(wishes, room)
-        refused = frozenset(wishes) - kept
-        # A use that may not grow keeps what it has, if this fits. Otherwise it gives up everything.
-        sizes = self._array(_TAKEN)
-        for use in kept:
-            sizes.update(wishes[use])
-        is_over = sum(sizes.values()) > room.budget_bytes
-        words[_IS_SHORT] = bool(refused - {Use.SPARES}) and (is_over or self.is_short)
+        return self.read()
+
+    def refused(self) -> frozenset[Use]:
+        """Measure the host, and return the uses whose wishes do not fit."""
+        wishes, room = self._measure()
+        refused = frozenset(wishes) - retain(wishes, room)
+        self._words[_IS_SHORT] = bool(refused - {Use.SPARES}) and (
+            self.is_short or is_over(wishes, self._array(_TAKEN), room)
+        )
         return refused
+
+    def has_room(self, num_bytes: int) -> bool:
+        """Measure the host, and return whether it can hold a further image of this size."""
+        wishes, room = self._measure()
+        return admits(num_bytes, wishes, self._array(_TAKEN), room)
 
     @property
     def is_short(self) -> bool:

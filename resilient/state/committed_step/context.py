@@ -12,6 +12,7 @@ from resilient.errors import CheckpointMissing
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.copies.arena import Arena
+from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.gather import Combine, gather_words, maxima, reduce_words
 from resilient.state.manifest import Placement
@@ -30,6 +31,7 @@ class RankContext:
     Attributes:
         page, note, memory_checkpoints, checkpoint_directory: see `Protected`.
         verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
+        holder: writes the result of a training, and the state for a new process.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
         local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
@@ -53,6 +55,7 @@ class RankContext:
     memory_checkpoints: MemoryCheckpoints | None
     checkpoint_directory: str | None
     verify_every: int
+    holder: ImageHolder
     needs_first_weights: bool | None = None
     local_group: int | None = None
     old_group: int | None = None

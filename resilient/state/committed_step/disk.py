@@ -139,7 +139,7 @@ class DiskSaver:
         elif live.placement.num_shards == 1:
             self._memory.copy(step)
         else:
-            self._memory.pin(step)
+            self._memory.store_record(step)
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from resilient.protocol.model import ResumePoint
-from resilient.protocol.page import Page
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
@@ -30,7 +29,7 @@ class MemorySaver:
         self._context = context
         self._live = live
         self._poison = poison
-        self._pinned_step = -1  # the newest step with a memory checkpoint in this generation
+        self._newest_step = -1  # the newest step with a memory checkpoint in this generation
         self._agreed_step = -1  # the same without the copies for the disk
         self._has_named_section = False
 
@@ -53,14 +52,14 @@ class MemorySaver:
 
     def has_begun(self, step: int) -> bool:
         """Return whether the newest memory checkpoint is of this step."""
-        return self._pinned_step == step
+        return self._newest_step == step
 
     def stop(self) -> None:
         """Stop making copies, because the tensors are about to be overwritten."""
         if self._context.memory_checkpoints is not None:
             self._context.memory_checkpoints.stop()
 
-    def enter(self, generation: int, step: int, predecessor: Page | None) -> None:
+    def enter(self, generation: int, step: int) -> None:
         """Prepare the memory checkpoints from this step on, after `RankContext.divide`.
 
         They are on only if every rank has them.
@@ -78,11 +77,7 @@ class MemorySaver:
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
         else:
             checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
-        self._pinned_step = self._agreed_step = -1
-        if predecessor is not None and context.page is not None:
-            for other in checkpoints.steps():
-                if record := predecessor.kept(other):
-                    context.page.pin(other, record)
+        self._newest_step = self._agreed_step = -1
 
     def begin(self, needed: ResumePoint | None, *, may_be_older: bool) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective.
@@ -108,10 +103,26 @@ class MemorySaver:
             checkpoints.note_step(committed.step)
 
     def keep_budget(self) -> None:
-        """Give up the memory checkpoints for which the node has no room any more."""
+        """Give up the memory checkpoints for which the node has no room any more, now and until
+        `end_training`. Call this after each commit."""
         checkpoints, committed = self._context.memory_checkpoints, self._live.committed
         if checkpoints is not None and committed is not None:
             checkpoints.keep_budget(committed.step)
+
+    def end_training(self) -> None:
+        """Give up no further checkpoint, because a recovery may count on it from now on."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.end_watch()
+
+    def finish(self) -> None:
+        """Complete the copies in progress, because the train function has returned."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.finish()
+
+    def unmap(self) -> None:
+        """Let the agent free the memory of the checkpoints, because the job has finished."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.unmap()
 
     def checkpoint(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
@@ -131,7 +142,7 @@ class MemorySaver:
         if checkpoints is None or committed is None:
             return
         for _ in range(2):  # the first agreement in a generation only finds the memory
-            if checkpoints.is_on and self._pinned_step != committed.step:
+            if checkpoints.is_on and self._newest_step != committed.step:
                 self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
 
     def checkpoint_now(self) -> None:
@@ -150,6 +161,7 @@ class MemorySaver:
         groups = {(options.node, options.local_group) for options in context.options}
         if len(groups) > len(dict(groups)):
             return False  # a checkpoint has the optimizer of only one group of DiLoCo on each node
+        self.end_training()
         self.checkpoint_now()
         if checkpoints is None or live.committed is None or not self.is_on:
             return False
@@ -200,13 +212,13 @@ class MemorySaver:
             return False
         is_sharded = live.placement.num_shards > 1
         if is_sharded and request is None:
-            self._pinned_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
-        is_new = self.pin(step)
+            self._newest_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
+        is_new = self.store_record(step)
         is_wanted = request or (is_new and checkpoints.can_write)
         if not is_wanted or live.committed is None or not live.has_step(step):
             return False
-        # A rank pins only one record for each step, and the first copy of the shards needs it. So a
-        # copy after a section would lack the small state of the replicas.
+        # A rank stores only one record for each step, and the first copy of the shards needs it. So
+        # a copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
         label = live.label_of(live.snapshot(step), "memory")
         part = live.part_to_store(step)
@@ -216,14 +228,13 @@ class MemorySaver:
         self._wait_if_written_early(step)
         return has_begun
 
-    def pin(self, step: int) -> bool:
+    def store_record(self, step: int) -> bool:
         """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""
         self._context.settle()  # each copy begins here
-        checkpoints = self._context.memory_checkpoints
-        if checkpoints is None or self._pinned_step == step:
+        if self._context.memory_checkpoints is None or self._newest_step == step:
             return False
-        self._pinned_step = step
-        self._live.rank_state.pin(step, checkpoints.steps())
+        self._newest_step, rank_state = step, self._live.rank_state
+        rank_state.store(self._live.placement.state_copy(step, "memory", rank_state.num_sections))
         return True
 
     def _wait_if_written_early(self, step: int) -> None:
@@ -237,10 +248,10 @@ class MemorySaver:
         Shards are not written again. A fault could leave some of them with the changes of the
         section, and others without. So the user is told once if a section has changed the state.
         """
-        if self._pinned_step != step:
+        if self._newest_step != step:
             return
         if self._live.placement.num_shards == 1:
-            self._pinned_step = -1
+            self._newest_step = -1
             self.copy(step)
         elif self._context.rank == 0 and not self._has_named_section and has_changed():
             self._has_named_section = True

@@ -254,7 +254,7 @@ class Replicas:
         self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
         # If the step in progress has overwritten the committed one, the copies begin after it.
         (first,) = max(gather_words([step if live.has_step(step) else step + 1], group))
-        self._memory.enter(placement.generation, first, None)
+        self._memory.enter(placement.generation, first)
         if context.rank == 0:
             context.note(line)
         self._memory.checkpoint()

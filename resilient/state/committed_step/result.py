@@ -7,21 +7,23 @@ loop/result.py finds the moments for this.
 
 from __future__ import annotations
 
+import os
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
 from typing import NamedTuple
 
 from msgspec import structs
 
-from resilient.host_memory import SHARE_FOR_A_WHILE, free_memory_bytes
+from resilient.protocol.node_memory.images import ImageKind
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.live import LiveState, host_copies
+from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.replay import Replay
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small_state.record import with_values_of
-from resilient.state.snapshot import StateSnapshot, local_of
+from resilient.state.snapshot import StateSnapshot, Tensors
 
 
 class _Result(NamedTuple):
@@ -57,7 +59,7 @@ class KeptResult:
         """Set the current state aside, because the script may overwrite it after its training.
 
         If another step follows, this has no effect. Otherwise the last checkpoint has this state.
-        The first rank of each shard on a node copies its parameters to the host for this.
+        The first rank of each shard on a node copies its parameters into a held image for this.
 
         Args:
             is_committed: the newest step is committed. Otherwise it is made or held, or the code
@@ -87,20 +89,20 @@ class KeptResult:
         self._result = _Result(state, checksums_of(registry.parameters))
 
     def _set_apart(self, state: CommittedState) -> CommittedState:
-        """Return a state that survives a write to the parameters, if the host has room for them."""
-        snapshot = state.snapshot
-        parameters = {key: local_of(param) for key, param in snapshot.parameters.items()}
-        num_bytes = sum(param.nbytes for param in parameters.values())
-        if not self._live.keeps_copy and num_bytes < self._share_of_memory() * free_memory_bytes():
-            snapshot = replace(snapshot, parameters=host_copies(parameters, {}))
+        """Return a state that survives a write to the parameters, if the node has room for them."""
+        snapshot, places, rank = state.snapshot, self._context.places, self._context.rank
+        if not self._live.keeps_copy and rank == places.index(places[rank]):
+            with suppress(OSError):  # a write then costs the last checkpoint, and the job says so
+                snapshot = replace(snapshot, parameters=self._copy_parameters(snapshot))
         return CommittedState(snapshot, state.watch)
 
-    def _share_of_memory(self) -> float:
-        """Return how much of the free memory this rank may use for a copy of its parameters."""
-        places, rank = self._context.places, self._context.rank
-        if rank != places.index(own := places[rank]):
-            return 0.0
-        return SHARE_FOR_A_WHILE / len({its for its in places if its[0] == own[0]})
+    def _copy_parameters(self, snapshot: StateSnapshot) -> Tensors:
+        part = self._live.part_of(snapshot).select(snapshot.parameters.__contains__)
+        fd, image = self._context.holder.write(ImageKind.RESULT, [part], self._context.progress)
+        try:
+            return image.open(fd)[0].tensors
+        finally:
+            os.close(fd)
 
     def is_overwritten(self) -> bool:
         """Return whether the parameters differ from those that `keep` has set aside."""

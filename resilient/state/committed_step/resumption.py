@@ -109,7 +109,7 @@ class Resumption:
         context.divide(restoration.placement, restoration.shards)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)
-        self._memory.enter(place.generation, point.step, predecessor)
+        self._memory.enter(place.generation, point.step)
         rank_state.begin_sending(point.step, predecessor)
         if is_initial:
             restoration.begin()

@@ -385,10 +385,8 @@ class Arena:
             map(len, pieces)
         ):
             raise OSError("the node has no memory for a seal")
-        fields = msgspec.structs.asdict(label)
-        del fields["source"]
-        fields.update(side=side, ticket=self._send_ticket(side, verdict))
-        record = ArenaRecord(True, os.getpid(), len(data), zlib.crc32(data), self._gpu, **fields)
+        ticket, crc = self._send_ticket(side, verdict), zlib.crc32(data)
+        record = ArenaRecord(True, os.getpid(), len(data), crc, self._gpu, side, ticket, label)
         self._write(record, self._record)
         self._sealed[side] = list(map(ref.__call__, known.blocks))
 

@@ -1,7 +1,7 @@
 """Checkpoints in the memory of the node, for the case that all ranks die at once.
 
 At intervals, the first rank of each shard on a node copies the committed state into memory that
-the agent holds (see protocol/node_memory/checkpoints.py). A thread makes the copy while the next
+the agent holds (see protocol/node_memory/images.py). A thread makes the copy while the next
 forward and backward passes run. `wait_for_copies` waits for the end of the copy before anything
 changes the state. A checkpoint on disk also begins as such a copy. The writer process then writes
 the copy to disk.
@@ -20,7 +20,9 @@ same step. The writer process also sends each shard that only one rack has to th
 peer_checkpoint.py). So the ranks also report the progress of the last checkpoint to each other.
 Until all of its shards have arrived, the ranks keep the previous checkpoint, and begin no new one.
 
-A slot gets memory only if the budget of its node allows it; see protocol/node_memory/budget.py.
+A slot gets memory only if the budget of its node allows it; see protocol/node_memory/budget.py. The
+budget may shrink between two commits, as in an evaluation. So a thread watches it while the rank
+trains, and shares a lock with the methods that use the slots.
 """
 
 from __future__ import annotations
@@ -33,8 +35,9 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import wraps
 from itertools import starmap
-from typing import NamedTuple, Protocol
+from typing import Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
 
 import torch
 from msgspec.structs import astuple, replace
@@ -45,10 +48,10 @@ from resilient.host_memory import address_limit_and_peak
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
 from resilient.protocol.node_memory.budget import Room, Use
-from resilient.protocol.node_memory.checkpoints import (
+from resilient.protocol.node_memory.images import (
     MAX_SHARDS,
     SLOTS_PER_SHARD,
-    MemoryCheckpoint,
+    Image,
     NodeMemory,
     is_received,
     slots_of,
@@ -77,9 +80,13 @@ AUTOMATIC = -1
 _SMALL_BYTES = 64 << 20
 _SPARE_BYTES = 1 << 20  # for metadata that grows
 _ABORT_CHECK_S = 0.05
+_WATCH_S = 0.1  # the agent measures the node as often
 _MAX_RETRY_STEPS = 100  # after a node has had no memory
 _IMPOSSIBLE, _NOT_READY, _READY = range(3)  # the minimum over all ranks decides
 _SENDING, _FAILED, _NOT_SENT, _DONE = range(4)  # the same
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 class SlotContent(NamedTuple):
@@ -230,17 +237,30 @@ def _with_margin(num_steps: int) -> int:
     return num_steps + num_steps // 4
 
 
+def _locked(
+    method: Callable[Concatenate[MemoryCheckpoints, P], R],
+) -> Callable[Concatenate[MemoryCheckpoints, P], R]:
+    """Let no slot be given up during a method."""
+
+    @wraps(method)
+    def locked(self: MemoryCheckpoints, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        with self._lock:
+            return method(self, *args, **kwargs)
+
+    return locked
+
+
 class MemoryCheckpoints:
     """The memory checkpoints of one process, in all generations.
 
     Attributes:
+        memory: the store of the node.
         every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
         training_thread_s: processor time that the training thread has spent on the last checkpoint.
         setbacks: those of the job, as all ranks of the generation know them.
         must_wait: a copy was torn, so each one must be complete before the script continues.
 
     Args:
-        memory: memory of the node.
         note: is called with each line that the user should read.
         is_aborted: returns True if the generation is being aborted. A copy in progress then stops.
         persists: the job writes checkpoints to disk while it trains.
@@ -261,7 +281,7 @@ class MemoryCheckpoints:
         self.setbacks = Setbacks()
         self._pace = Pace()
         self.must_wait = False
-        self._memory = memory
+        self.memory = memory
         self._note = note
         self.is_aborted = is_aborted
         self._status = _NOT_READY
@@ -274,6 +294,8 @@ class MemoryCheckpoints:
         self._lacks_memory = False  # some node did at the last agreement
         self._has_checkpoint = False
         self._reserving: threading.Thread | None = None
+        self._lock = threading.RLock()
+        self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
         self._has_warned = False  # the user knows that the training waits for the disk
         self._copies: dict[range, _Copy] = {}  # the last copy to the pair, and to the disk slot
         self._interval = MIN_INTERVAL
@@ -314,12 +336,12 @@ class MemoryCheckpoints:
             places, racks: see `role_of`.
             copy_every: the interval that applies if a single fault would lose a shard.
         """
+        self.end_watch()
         # While this process was idle, another process may have freed the mapped slots.
         was_idle = generation > self._generation + 1
         role = role_of(rank, places, racks, has_copies=copy_every != 0)
         if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
-            self._wait_reserved()
-            self._unmap(list(self._slots))
+            self.unmap()
         self._role, self._rank = role, rank
         self._is_strict = role.is_needed and copy_every > 0
         if self._role.is_needed:
@@ -398,6 +420,7 @@ class MemoryCheckpoints:
         return self._due != sys.maxsize and not self._lacks_memory
 
     @property
+    @_locked
     def has_checkpoint(self) -> bool:
         """Whether this node has a complete checkpoint, and the ranks go on making them."""
         self._has_checkpoint = self.is_on and (self._has_checkpoint or bool(self.steps()))
@@ -406,7 +429,7 @@ class MemoryCheckpoints:
     @property
     def is_given_up(self) -> bool:
         """Whether this node has freed its checkpoints. The other nodes may not know this yet."""
-        return self._memory.ledger.is_short and not self.steps()
+        return self.memory.ledger.is_short and not self.steps()
 
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
@@ -426,6 +449,7 @@ class MemoryCheckpoints:
             # The copies of the other ranks also delay this one, and take about as long as before.
             self._pace.copy_ends(max(step, began + self._num_copy_steps))
 
+    @_locked
     def report(self, step: int, num_bytes: int) -> Readiness:
         """Return what the other ranks must know, and enlarge the slots if they are too small.
 
@@ -435,7 +459,7 @@ class MemoryCheckpoints:
         self._num_bytes = max(num_bytes + _SPARE_BYTES, self._num_bytes_refused)
         self._wish()
         if step >= self._first_step + MIN_INTERVAL:
-            self._memory.ledger.note_training()
+            self.memory.ledger.note_training()
         if self._slots or self._status == _IMPOSSIBLE:
             self._prepare()
         last_step, last_s = self._agreed
@@ -462,7 +486,7 @@ class MemoryCheckpoints:
         copy = self._copies.get(self._role.own)
         if self._role.is_sharded and copy is not None and not copy.join_unless_slow():
             return _SENDING
-        memory = self._memory
+        memory = self.memory
         newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
         if newest is None or newest.turn < self._pending:
             return _FAILED
@@ -477,6 +501,7 @@ class MemoryCheckpoints:
         self._wait_copied()
         return self._progress() == _SENDING
 
+    @_locked
     def agree(self, step: int, of_all: Readiness, *, is_extra: bool = False) -> bool:
         """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
 
@@ -536,7 +561,7 @@ class MemoryCheckpoints:
             shortest = steps_to_measure(_with_margin(self._num_copy_steps))
             self._interval = max(steps_between_copies(*times_s), shortest)
             if self._role.pair == 0:
-                self._memory.set_interval(CopyInterval(self._interval, *times_s))
+                self.memory.set_interval(CopyInterval(self._interval, *times_s))
         self._agreed = (step, time.monotonic())
         self._next = step + self._interval
 
@@ -551,7 +576,7 @@ class MemoryCheckpoints:
         if progress != _FAILED:
             self._whole, self._has_arrived = turn, progress == _DONE
             if self._role.pair == 0:
-                self._memory.free_except(self._role.used)
+                self.memory.free_except(self._role.used)
         elif self._role.is_needed:
             self._next = min(self._next, step + 1)
         if self._role.is_sharded:
@@ -563,12 +588,12 @@ class MemoryCheckpoints:
         Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
         has_whole = False  # the pair of an unsharded state can have the same turn twice
-        for its in self._memory.checkpoints():
+        for its in self.memory.checkpoints():
             is_own = its.slot in self._role.own
             if its.turn == self._whole and not (is_own and has_whole):
                 has_whole |= is_own
             elif its.turn <= turn and (is_own or (is_received(its.slot) and self._role.pair == 0)):
-                self._memory.erase(its.slot)
+                self.memory.erase(its.slot)
 
     # ------------------------------------------------------------ memory
 
@@ -577,7 +602,7 @@ class MemoryCheckpoints:
 
         The shards of the previous node count with the same size, until the first of them arrives.
         """
-        role, ledger = self._role, self._memory.ledger
+        role, ledger = self._role, self.memory.ledger
         has_slots = role.pair is not None and role.num_pairs <= MAX_SHARDS
         if not has_slots or self._num_bytes <= self._wished_bytes:
             return
@@ -597,9 +622,9 @@ class MemoryCheckpoints:
             self._status = _IMPOSSIBLE
         elif len(self._fitting(self._role.own, self._num_bytes)) == 2:
             self._status = _READY
-        elif Use.OWN in self._memory.ledger.refused():  # the agent tells the user
+        elif Use.OWN in self.memory.ledger.refused():  # the agent tells the user
             self._status = _IMPOSSIBLE
-        elif not self._memory.ledger.has_trained and self._lacks_addresses(self._role.own):
+        elif not self.memory.ledger.has_trained and self._lacks_addresses(self._role.own):
             self._status = _IMPOSSIBLE  # for now
         elif self._num_bytes < _SMALL_BYTES:
             self._reserve_pair(self._num_bytes)
@@ -616,7 +641,7 @@ class MemoryCheckpoints:
             return False
         limit_bytes, peak_bytes = found
         peak_bytes -= sum(self._slots[slot].flat.numel() for slot in self._slots.keys() & slots)
-        room = Room(limit_bytes, limit_bytes - peak_bytes, self._memory.ledger.has_trained)
+        room = Room(limit_bytes, limit_bytes - peak_bytes, self.memory.ledger.has_trained)
         return (len(slots) + 1) * (num_bytes or self._num_bytes) > room.budget_bytes
 
     def _is_reserving(self) -> bool:
@@ -625,14 +650,14 @@ class MemoryCheckpoints:
     def _fitting(self, slots: range, num_bytes: int) -> set[int]:
         """Return the slots in this range that are mapped and large enough, and not freed."""
         mapped = self._slots
-        found = (its for its in slots if its in mapped and self._memory.ledger.taken_bytes(its))
+        found = (its for its in slots if its in mapped and self.memory.ledger.taken_bytes(its))
         return {its for its in found if mapped[its].flat.numel() >= num_bytes}
 
     def _reserve_pair(self, num_bytes: int) -> None:
         role = self._role
         problem = self._reserve(role.own, num_bytes)
         wants_disk = role.is_sharded and self._persists and role.disk
-        if not problem and wants_disk and Use.DISK not in self._memory.ledger.refused():
+        if not problem and wants_disk and Use.DISK not in self.memory.ledger.refused():
             # If this fails, `_reserve_for_disk` tries again, and tells the user.
             self._reserve(role.disk, num_bytes)
         self._has_failed, self._status = bool(problem), _IMPOSSIBLE if problem else _READY
@@ -645,7 +670,7 @@ class MemoryCheckpoints:
 
     def _reserve_for_disk(self, num_bytes: int) -> None:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
-        first, ledger = self._role.disk[:1], self._memory.ledger
+        first, ledger = self._role.disk[:1], self.memory.ledger
         if self._role.num_pairs <= MAX_SHARDS:
             ledger.wish(Use.DISK, first, num_bytes + _SPARE_BYTES)
         if Use.DISK in ledger.refused():
@@ -666,7 +691,7 @@ class MemoryCheckpoints:
         try:
             self._unmap(slots)
             for slot in slots:
-                self._slots[slot] = _MappedSlot(self._memory.reserve(slot, num_bytes))
+                self._slots[slot] = _MappedSlot(self.memory.reserve(slot, num_bytes))
         except (OSError, MemoryError, RuntimeError) as error:
             if isinstance(error, OSError) and error.errno == errno.EFBIG:
                 return f"a copy has {num_bytes >> 20} MiB, which is more than `ulimit -f` allows"
@@ -674,15 +699,36 @@ class MemoryCheckpoints:
         return ""
 
     def keep_budget(self, step: int) -> None:
-        """Give up the slots for which the node has no room any more. Call this after each commit.
+        """Give up the slots for which the node has no room any more, now and until `end_watch`.
+        Call this after each commit.
 
         In the first steps, another rank may still read a slot for its restore.
         """
-        memory, role = self._memory, self._role
         if step <= self._first_step + MIN_INTERVAL:
             return
-        memory.ledger.note_training()
-        if not memory.ledger.is_short or self._is_reserving():
+        self.memory.ledger.note_training()
+        if self._role.pair is not None and self._watch is None:
+            has_ended = threading.Event()
+            self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended
+        if self.memory.ledger.is_short:
+            self._give_up_surplus()
+
+    def _watch_budget(self, has_ended: threading.Event) -> None:
+        while not has_ended.wait(_WATCH_S) and not self.is_aborted():
+            if self.memory.ledger.is_short:
+                self._give_up_surplus()
+
+    def end_watch(self) -> None:
+        """Give up no slot until the next call of `keep_budget`."""
+        if self._watch is not None:
+            (thread, has_ended), self._watch = self._watch, None
+            has_ended.set()
+            thread.join()
+
+    @_locked
+    def _give_up_surplus(self) -> None:
+        memory, role = self.memory, self._role
+        if self._is_reserving():
             return
         self._has_checkpoint, surplus = False, memory.ledger.surplus()
         if own := surplus & {*role.own, *role.disk}:
@@ -701,16 +747,22 @@ class MemoryCheckpoints:
         def free() -> None:
             while mapped:
                 mapped.pop().close()
-            self._memory.free(slots)
+            self.memory.free(slots)
 
         self._wait_copied()
-        for slot in slots - self._memory.submitted().keys():
-            self._memory.erase(slot)
+        for slot in slots - self.memory.submitted().keys():
+            self.memory.erase(slot)
         mapped = [self._slots.pop(slot) for slot in self._slots.keys() & slots]
         if self._num_bytes < _SMALL_BYTES:
             free()
         else:
             self._reserving = start_thread("resilient-free", free, daemon=False)
+
+    def unmap(self) -> None:
+        """Unmap all slots, because the kernel cannot free pages that a GPU has pinned."""
+        self.end_watch()
+        self._wait_reserved()
+        self._unmap(list(self._slots))
 
     def _wait_reserved(self) -> None:
         if thread := self._reserving:
@@ -725,10 +777,12 @@ class MemoryCheckpoints:
     # ------------------------------------------------------------ writing
 
     @property
+    @_locked
     def can_write(self) -> bool:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
         return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
 
+    @_locked
     def begin(
         self,
         label: StateCopy,
@@ -765,21 +819,17 @@ class MemoryCheckpoints:
             return False
         # An empty slot is used first, then one with this step, then the oldest one. So a section
         # that writes its step again leaves an older step.
-        order = {its.slot: (its.step != step, its.number) for its in self._memory.checkpoints()}
-        free = self._fitting(slots, num_bytes) - self._memory.submitted().keys()
+        order = {its.slot: (its.step != step, its.number) for its in self.memory.checkpoints()}
+        free = self._fitting(slots, num_bytes) - self.memory.submitted().keys()
         if self._role.is_sharded and request is None:
             free -= order.keys()  # see `_conclude`
         if not free:
             return False
         slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
-        self._memory.erase(slot)
-        shard = label.shard, label.num_shards, label.sharding_id
-        number = time.monotonic_ns()
-        checkpoint = MemoryCheckpoint(
-            number, step, label.generation, num_bytes, *shard, label.num_sections, slot
-        )
+        self.memory.erase(slot)
+        checkpoint = Image(time.monotonic_ns(), label, num_bytes, slot)
         mapped, frozen = self._slots[slot], image.frozen
-        first = self._memory.keep_frozen(slot, frozen)
+        first = self.memory.keep_frozen(slot, frozen)
         pieces = [its for its in image.pieces if its[0] >= first]
         for start, piece in pieces:
             if isinstance(piece, bytes):
@@ -788,13 +838,13 @@ class MemoryCheckpoints:
         def done(problem: str, is_torn: bool) -> None:
             self.must_wait |= is_torn
             if not problem:
-                self._memory.set_frozen(slot, frozen)
+                self.memory.set_frozen(slot, frozen)
                 if request is not None:
-                    self._memory.submit(checkpoint)
+                    self.memory.submit(checkpoint)
                 elif self._role.sends:
-                    self._memory.request_sending(checkpoint)
+                    self.memory.request_sending(checkpoint)
                 if is_kept:
-                    self._memory.complete(checkpoint)
+                    self.memory.publish(checkpoint)
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
@@ -810,10 +860,14 @@ class MemoryCheckpoints:
             if slots in (None, its_slots):
                 copy.join()
 
+    def finish(self) -> None:
+        """Wait for the end of all copies. The agent may free their slots when the job is over."""
+        self._wait_copied()
+
     def is_writing_to_disk(self) -> bool:
         """Return whether the writer process is still writing a slot of this rank to disk."""
         self._wait_copied(self._role.disk)
-        return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self._memory.submitted())
+        return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self.memory.submitted())
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait until the writer process has written or abandoned all checkpoints.
@@ -821,7 +875,7 @@ class MemoryCheckpoints:
         Call this only while no rank trains.
         """
         self._wait_copied()
-        memory, deadline_s = self._memory, time.monotonic() + timeout_s
+        memory, deadline_s = self.memory, time.monotonic() + timeout_s
         memory.mark_stale()
         while memory.submitted() and time.monotonic() < deadline_s and memory.is_writer_alive:
             time.sleep(0.005)
@@ -836,52 +890,53 @@ class MemoryCheckpoints:
 
         The writer process then waits only briefly for the files of other ranks.
         """
-        self._memory.mark_stale()
+        self.end_watch()
+        self.memory.mark_stale()
         for copy in self._copies.values():
             copy.stop()
 
     def erase_after(self, version: Version) -> None:
         """Erase the checkpoints after this version, so that their slots are reused first."""
-        for checkpoint in self._memory.checkpoints():
+        for checkpoint in self.memory.checkpoints():
             if checkpoint.label.version > version:
-                self._memory.erase(checkpoint.slot)
+                self.memory.erase(checkpoint.slot)
 
     def erase_unsharded(self) -> None:
         """Remove the checkpoints of a state without shards."""
         self.stop()
-        for checkpoint in self._memory.checkpoints():
-            if checkpoint.num_shards == 1:
-                self._memory.erase(checkpoint.slot)
+        for checkpoint in self.memory.checkpoints():
+            if checkpoint.label.num_shards == 1:
+                self.memory.erase(checkpoint.slot)
 
     # ------------------------------------------------------------ reading
 
-    def newest_unsharded(self) -> MemoryCheckpoint | None:
+    def newest_unsharded(self) -> Image | None:
         """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
 
         Call this only while this rank does not train.
         """
         self._wait_copied()
-        found = self._memory.checkpoints()
-        return next((its for its in found if (its.num_shards, its.sharding_id) == (1, 0)), None)
+        found = (its for its in self.memory.checkpoints() if its.label.num_shards == 1)
+        return next((its for its in found if not its.label.sharding_id), None)
 
     def give_up_after(self, step: int) -> None:
         """Forget that a later step is on disk, because a roll-back has set it aside."""
-        if self._memory.persisted_step > step:
-            self._memory.set_persisted(0)
+        if self.memory.persisted_step > step:
+            self.memory.set_persisted(0)
 
     def steps(self) -> list[int]:
         """Return the steps of the complete checkpoints."""
-        return [checkpoint.step for checkpoint in self._memory.checkpoints()]
+        return [checkpoint.step for checkpoint in self.memory.checkpoints()]
 
     def labels(self) -> list[StateCopy]:
         """Return the labels of the complete checkpoints, newest first."""
-        return [checkpoint.label for checkpoint in self._memory.checkpoints()]
+        return [checkpoint.label for checkpoint in self.memory.checkpoints()]
 
     def open(self, label: StateCopy) -> Part:
         """Return the checkpoint with this label; see `read_slot`."""
-        for its in self._memory.checkpoints():
+        for its in self.memory.checkpoints():
             if its.label == label:
-                return read_slot(self._memory, its.slot, its.num_bytes).part
+                return read_slot(self.memory, its.slot, its.num_bytes).part
         text = f"the memory of this node has lost shard {label.shard} of step {label.step}"
         raise CheckpointMissing(text, step=label.step)
 

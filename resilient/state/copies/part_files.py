@@ -33,7 +33,7 @@ import torch
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
-from resilient.protocol.node_memory.checkpoints import FrozenPrefix
+from resilient.protocol.node_memory.images import FrozenPrefix
 from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.state.copies.checkpoint_files import manifest_name, metadata_name, tensors_name
@@ -220,6 +220,11 @@ class PartImage:
             if FROZEN in name:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
         self._add([as_tail(_ImageTable(part.manifest.placement.shard, self.files, attachment))])
+
+    @property
+    def padded_bytes(self) -> int:
+        """The room that `write` needs, up to the start of a further image."""
+        return self.num_bytes + -self.num_bytes % _ALIGNMENT
 
     def write(self, file: BinaryIO, progress: Callable[[], None] = lambda: None) -> tuple[int, int]:
         """Append the image to a file, and return its start and its end there.

@@ -2,7 +2,8 @@
 
 No other rank may have this state, so it must outlive the process. At each commit, the rank writes a
 `RankRecord` to the shared memory page that its agent holds, and sends it to the next node (see
-record_writer.py). **A record belongs to the rank, and not to a process or a node.**
+record_writer.py). The record for a memory checkpoint goes to the store of the node.
+**A record belongs to the rank, and not to a process or a node.**
 After a fault, each rank gets the newest record for its place, wherever it is; see restore.py. Each
 snapshot of the whole state also contains the record of the rank that has made it. This record is
 the *reference*. A rank is then in one of three situations:
@@ -40,6 +41,8 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.protocol.page import Page
 from resilient.state.encoding import Node, decode, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
@@ -161,16 +164,23 @@ class RankState:
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
         of_some: the names of the objects that only some ranks have or had; see owners.py.
+        local_rank: says which records in the store are this rank's own.
 
     Args:
         page: keeps the records if this process dies. None: nothing keeps them.
         note: is called with each line that the user should read.
         has_derived_random: the random numbers are a function of the seed, the step and the
             microbatch, so the generators need not be kept.
+        store: keeps the records for the memory checkpoints. None: there are no such checkpoints.
     """
 
     def __init__(
-        self, page: Page | None, note: Callable[[str], None], *, has_derived_random: bool = False
+        self,
+        page: Page | None,
+        note: Callable[[str], None],
+        *,
+        has_derived_random: bool = False,
+        store: LooseImages | None = None,
     ) -> None:
         self.epoch_start: EpochStart | None = None
         self.of_loaders: Values = {}
@@ -178,7 +188,9 @@ class RankState:
         self.writer = RecordWriter(page)
         self.borrowed: list[tuple[int, bytes]] = []
         self.of_some: Collection[str] = ()
-        self._page, self._note = page, note
+        self.local_rank = 0
+        self._page, self._note, self._node_store = page, note, store
+        self._has_named_store = False
         self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
         self.verdict: Callable[[], Verdict | None] = lambda: None  # the same
         self._random = None if has_derived_random else RandomState()
@@ -595,13 +607,26 @@ class RankState:
         if not self.withholds(step):
             self.writer.write(step, record, self._newest)
 
-    def pin(self, step: int, others: Collection[int]) -> None:
-        """Keep the records of `step` and `others` for longer, for their memory checkpoints."""
-        if not self.withholds(step) and (data := self._own(step)):
-            self.writer.pin(step, data, others)
+    def store(self, label: StateCopy) -> None:
+        """Keep this rank's record for the checkpoint with this label, here and on the next node."""
+        store, step = self._node_store, label.step
+        if store is None or self.withholds(step) or not (data := self._own(step)):
+            return
+        try:
+            store.keep_record(label, self._rank, self.local_rank, data)
+        except OSError as error:
+            if not self._has_named_store:
+                self._has_named_store = True
+                self._note(
+                    f"rank {self._rank}: the memory checkpoint of step {step} lacks its small "
+                    f"state, because the node cannot keep it: {error}"
+                )
+        if (sender := self.writer.sender) is not None:
+            sender.send_stored(label, data, {its.turn for its in store.records()})
 
     def begin_sending(self, step: int, predecessor: Page | None) -> None:
-        """Send this rank's records of the resume point and its pins, and wait until they have left.
+        """Send this rank's records of the resume point and of the memory checkpoints, and wait
+        until they have left.
 
         The next node may be a new one. It must have them before it can get the state, because the
         job could then continue from this step without this node.
@@ -611,10 +636,12 @@ class RankState:
         for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
             if record_of(data).rank == self._rank:
                 sender.send(-1 - num_sections, step, data)  # no area has this number
-        pinned = list(self._page.all_pinned())
-        for area, its_step, data in pinned:
-            if record_of(data).rank == self._rank:
-                sender.send(area, its_step, data, [its for _, its, _ in pinned])
+        if (store := self._node_store) is not None:
+            images = store.records()[::-1]
+            for image in images:
+                is_own = image.rank == self._rank and image.local_rank != RECEIVED
+                if is_own and (stored := store.read_record(image)):
+                    sender.send_stored(image.label, stored, {its.turn for its in images})
         sender.wait_sent()
 
     def compare(self, group: Any) -> list[str]:
@@ -662,7 +689,8 @@ class RankState:
         self._accept(step, OpenRecord(self._draft(self._first, True)))
 
     def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
-        """Return this rank's newest record of a step, from this process or from its predecessor.
+        """Return this rank's newest record of a step, from this process, from its predecessor, or
+        from the store.
 
         Args:
             num_sections: ignore records with more sections, because these have not ended.
@@ -673,18 +701,28 @@ class RankState:
 
     def _by_sections(self, step: int, predecessor: Page | None = None) -> dict[int, bytes]:
         """Return the newest record of a step for each number of sections."""
-        return by_sections(self._all_kept(step, predecessor))
+        stored, inherited = self.stored(step, self.local_rank), _kept_on(predecessor, step)
+        if stored:
+            # If the ranks have new numbers, the predecessor had another local rank. Its record
+            # then belongs to the process there, and two ranks must not continue with the same one.
+            rank = record_of(stored[0]).rank
+            inherited = [data for data in inherited if record_of(data).rank == rank]
+        return by_sections([*self._of_this_process(step), *inherited, *stored])
 
-    def _all_kept(self, step: int, predecessor: Page | None) -> list[bytes]:
-        pages = [page for page in (self._page, predecessor) if page is not None]
+    def _of_this_process(self, step: int) -> list[bytes]:
         own = [data] if (data := self._own(step)) else []
-        return [*own, *(kept for page in pages for kept in page.all_kept(step))]
+        return [*own, *_kept_on(self._page, step)]
+
+    def stored(self, step: int, local_rank: int | None = None) -> list[bytes]:
+        """Return the records of a step in the store of the node; see `LooseImages.records_of`."""
+        return [] if self._node_store is None else self._node_store.records_of(step, local_rank)
 
     def offer(self, step: int, predecessor: Page | None = None) -> list[bytes]:
-        """Return all records of a step that this process has, for any rank. Those of one page are
-        ordered from the newest to the oldest."""
+        """Return all records of a step that this process and the store have, for any rank. Those of
+        one page are ordered from the newest to the oldest."""
+        on_pages = *self._of_this_process(step), *_kept_on(predecessor, step)
         borrowed = [data for its, data in self.borrowed if its == step]
-        return list(dict.fromkeys([*self._all_kept(step, predecessor), *borrowed]))
+        return list(dict.fromkeys([*on_pages, *borrowed, *self.stored(step)]))
 
     def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
         """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
@@ -975,6 +1013,10 @@ class RankState:
 def is_comparison_due(step: int) -> bool:
     """Return whether the ranks compare their values after this number of steps."""
     return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
+
+
+def _kept_on(page: Page | None, step: int) -> list[bytes]:
+    return [] if page is None else list(page.all_kept(step))
 
 
 def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:

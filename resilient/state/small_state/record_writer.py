@@ -21,12 +21,11 @@ import mmap
 import queue
 import threading
 import weakref
-from collections.abc import Collection
 
 import torch
 from torch import Tensor
 
-from resilient.protocol.page import MAX_STATE_BYTES, TICKET_BYTES, Page
+from resilient.protocol.page import TICKET_BYTES, Page
 from resilient.protocol.peer_page import SEND_TIMEOUT_S, RecordSender
 from resilient.state.encoding import encode
 from resilient.state.small_state.open_record import Delivery, OpenRecord
@@ -80,12 +79,6 @@ class RecordWriter:
         if self._courier is not None:
             self._courier.wait_for_values()
 
-    def pin(self, step: int, data: bytes, others: Collection[int]) -> None:
-        """Write and send a record for a memory checkpoint; see `Page.pin`."""
-        area = None if self._page is None else self._page.pin(step, data, others)
-        if area is not None and self.sender is not None:
-            self.sender.send(area, step, data, others)
-
     def end_sending(self) -> None:
         """Send the last records of the generation, because this rank may move to another node."""
         if self._courier is not None:
@@ -138,7 +131,7 @@ class _DeviceAreas:
 
     def __init__(self, page: Page, num_bytes: int) -> None:
         wanted = max(_MIN_MAPPED_BYTES, 1 << num_bytes.bit_length())
-        self.num_bytes = min(wanted, MAX_STATE_BYTES)
+        self.num_bytes = min(wanted, page.area_bytes)
         self.maps: dict[int, mmap.mmap] = page.map_areas(self.num_bytes)
         with torch.inference_mode(False):
             self.words = {k: torch.frombuffer(m, dtype=torch.int64) for k, m in self.maps.items()}

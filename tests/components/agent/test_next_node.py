@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient_run.agent.next_node import QUESTION, CopyLinks
 from resilient_run.decisions.cluster.log import NodeArrived
 from resilient_run.network import addresses, peers

@@ -94,10 +94,7 @@ class Job:
         if self.generation >= 0:
             held = [self.held.get(w.pid, ()) for w in [*ranks, *idle]]
             # An idle worker gives the memory checkpoints, as it does on a node without ranks.
-            held[-1] += tuple(
-                StateCopy(it.step, "memory", it.generation, it.shard, it.num_shards, it.sharding_id)
-                for it in self.agent.memory.checkpoints()
-            )
+            held[-1] += tuple(its.label for its in self.agent.memory.checkpoints())
             resume_point, by_shard = resume_point_of(held)
             members = set(range(len(ranks)))
             places = {min(held) for held in by_shard.values() if not held & members}

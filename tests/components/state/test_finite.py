@@ -10,7 +10,7 @@ from torch import nn
 
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state import finite
 from resilient.state.copies.checkpoint_files import steps_in
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints

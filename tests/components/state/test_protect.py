@@ -29,7 +29,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
 from resilient.state.copies import checkpoint_reader, memory_checkpoint
@@ -1181,7 +1181,7 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     old = Run(with_memory(), build).train(4).protected
     old.context.wait_for_writer()
     new = Protected(
-        memory_checkpoints=MemoryCheckpoints(old.context.memory_checkpoints._memory, 1, print)
+        memory_checkpoints=MemoryCheckpoints(old.context.memory_checkpoints.memory, 1, print)
     )
     run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.context.page)
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.committed_step.live import FIRST_STEPS
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected

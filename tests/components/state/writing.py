@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies.checkpoint_files import step_dir, steps_in
 from resilient.state.copies.checkpoint_reader import problem_of
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints

@@ -6,8 +6,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient.protocol.node_memory.budget import Room, Use, Wishes, retain, shortage
-from resilient.protocol.node_memory.checkpoints import slots_of
+from resilient.protocol.node_memory.budget import (
+    Room,
+    Use,
+    Wishes,
+    admits,
+    retain,
+    retain_records,
+    shortage,
+)
+from resilient.protocol.node_memory.images import slots_of
 
 GB = 10**9
 OWN, RECEIVED, DISK, SPARES = Use
@@ -65,6 +73,23 @@ def test_a_peak_always_fits_beside_what_is_kept(peak, shard, num_shards, spare, 
     limit, wishes = int(1.05 * peak), of_shards(num_shards, shard // 1000, spare // 1000)
     room = Room(limit, limit - (peak if has_trained else int(seen * peak)), has_trained)
     assert peak + sum(sum(wishes[use].values()) for use in retain(wishes, room)) <= limit
+
+
+def test_a_result_is_held_only_in_the_memory_that_the_copies_leave():
+    wishes, room = of_shards(8, 60 * GB, 2 * GB), Room(2200 * GB, 2000 * GB, has_trained=True)
+    assert admits(14 * GB, wishes, {}, room) and not admits(15 * GB, wishes, {}, room)
+    assert not admits(1, wishes, {}, held := room._replace(held_bytes=14 * GB))
+    assert retain(wishes, held) == retain(wishes, room)
+    assert not admits(10 * GB, wishes, {99: 5 * GB}, room), "a slot of another mesh is not free yet"
+
+
+def test_a_new_process_may_get_its_state_before_the_first_steps():
+    assert admits(500 * GB, {}, {}, Room(2200 * GB, 2000 * GB, has_trained=False))
+
+
+def test_the_records_of_a_new_generation_are_newer_even_at_earlier_steps():
+    old, new = [(0, step) for step in (80, 90, 100)], [(1, step) for step in (10, 20, 30)]
+    assert retain_records(new + old, {(0, 80), (0, 70)}) == {(0, 80), (0, 100), *new}
 
 
 def test_one_line_says_what_is_left_and_what_a_fault_costs():

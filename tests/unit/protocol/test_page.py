@@ -67,7 +67,7 @@ def kill_a_writer(page: Page, size: int, every: int, rng: random.Random) -> int:
 
 def records_of(page: Page) -> list[list[int]]:
     """sequence, step, length, checksum of each."""
-    return [list(page._words[at : at + pages._RECORD_WORDS]) for at in pages._RECORD_STARTS]
+    return [list(page._words[at : at + pages._RECORD_WORDS]) for at in pages._STARTS]
 
 
 @pytest.mark.parametrize("every", [1, slow(2), slow(3), slow(5), slow(1000)])
@@ -216,7 +216,7 @@ def test_the_newest_of_two_states_of_one_step_counts(page: Page) -> None:
 
 def test_a_state_may_be_empty_and_may_be_too_large(page: Page) -> None:
     page.keep(1, b"")
-    page.keep(2, bytes(pages.MAX_STATE_BYTES + 1))
+    page.keep(2, bytes(pages.AREA_BYTES + 1))
     assert page.kept(2) is None and page.kept(1) == b""
 
 

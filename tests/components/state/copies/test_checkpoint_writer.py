@@ -31,7 +31,7 @@ from torch import nn
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
 from resilient.state.copies import checkpoint_reader, checkpoint_writer
 from resilient.state.copies.checkpoint_files import (

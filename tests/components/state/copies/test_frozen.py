@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from resilient.protocol.events import Persist
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
 from resilient.state.copies import checkpoint_reader, memory_checkpoint
 from resilient.state.copies.checkpoint_files import DiskRequest, step_dir
@@ -131,7 +131,9 @@ def test_they_cross_the_network_once(memory, monkeypatch):
 
         for changed, num_copies in 4 * [((), 1)] + 3 * [((job.average,), 2)]:
             job.train(*changed)
-            memory.complete(shard := memory.checkpoints()[0]._replace(num_shards=2, generation=0))
+            newest = memory.checkpoints()[0]
+            label = StateCopy(newest.step, "memory", generation=0, num_shards=2)
+            memory.publish(shard := newest._replace(label=label))
             memory.request_sending(shard)
             for older in peer.checkpoints()[1:]:
                 peer.erase(older.slot)

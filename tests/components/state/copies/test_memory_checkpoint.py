@@ -17,12 +17,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import ledger
 from resilient.protocol.node_memory.budget import Room, Use
-from resilient.protocol.node_memory.checkpoints import NodeMemory, is_received
+from resilient.protocol.node_memory.images import NodeMemory, is_received
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
 from resilient.state.copies import memory_checkpoint
@@ -46,7 +46,9 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
     part = part_of(step, state or state_of(step))
-    return checkpoints.begin(StateCopy(step), part, request, watch=WriteWatch(part.tensors))
+    return checkpoints.begin(
+        StateCopy(step, "memory"), part, request, watch=WriteWatch(part.tensors)
+    )
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
@@ -68,7 +70,7 @@ def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
 
 def write_for_ever(memory_fd: int) -> int:
     checkpoints = ready(NodeMemory(memory_fd))
-    step = checkpoints._memory.checkpoints()[0].step if checkpoints._memory.checkpoints() else 0
+    step = checkpoints.memory.checkpoints()[0].step if checkpoints.memory.checkpoints() else 0
     while True:
         step += 1
         begin(checkpoints, step)
@@ -310,8 +312,9 @@ class Ring:
         for lost in self.memories:
             shards: dict[tuple[int, int], set[int]] = {}
             for memory in set(self.memories) - {lost}:
-                for its in memory.checkpoints():
-                    content = memory_checkpoint.read_slot(memory, its.slot, its.num_bytes)
+                for image in memory.checkpoints():
+                    content = memory_checkpoint.read_slot(memory, image.slot, image.num_bytes)
+                    its = image.label
                     assert (content.part.tensors["a"] == its.step + its.shard).all()
                     if its.sharding_id:
                         shards.setdefault((its.step, its.num_shards), set()).add(its.shard)
@@ -426,7 +429,8 @@ def test_a_malformed_record_is_refused(wrong):
     (checkpoint,) = ring.memories[0].unsent()
     ours, theirs = socket.socketpair()
     with ours:
-        ours.sendall(peer_checkpoint._RECORD.pack(*checkpoint._replace(**wrong)))
+        malformed = checkpoint._replace(label=replace(checkpoint.label, **wrong))
+        ours.sendall(peer_checkpoint._ENTRY.pack(*malformed.words))
         ours.sendall(peer_checkpoint._PREFIX.pack(0, 0))
         ours.shutdown(socket.SHUT_WR)
         peer_checkpoint.PeerReceiver(ring.memories[1]).receive(theirs)
@@ -490,6 +494,7 @@ def train(ring: Ring, steps: range) -> list[int]:
             memory.ledger.refused()
         for rank in ring.ranks:
             rank.keep_budget(step)
+            rank.end_watch()
         for memory in ring.memories:
             peer_checkpoint.PeerReceiver(memory).keep_budget()
         begun += [step] * (ring.ranks[0].is_due(step) and ring.step(step))
@@ -502,7 +507,7 @@ def test_a_node_takes_memory_for_all_of_its_shards_or_for_none(budget, shards, h
     budget.mib = budget.first_mib = 2 * PAIR_MIB - 1
     ranks = ranks_at([(0, shard) for shard in shards])
     assert not agree(ranks, 4) and agree(ranks, 8) == has_room
-    assert used_mib(ranks[0]._memory) == PAIR_MIB * has_room
+    assert used_mib(ranks[0].memory) == PAIR_MIB * has_room
     assert [rank.is_on for rank in ranks] == [has_room] * 2
 
 
@@ -571,6 +576,7 @@ def test_a_checkpoint_stays_if_only_a_larger_one_would_not_fit(budget):
     memory.ledger.wish(Use.OWN, range(2), PAIR_MIB << 20)
     assert Use.OWN in memory.ledger.refused()
     checkpoints.keep_budget(11)
+    checkpoints.end_watch()
     assert (copied(checkpoints, 10)["a"] == 10).all()
 
 
@@ -599,4 +605,24 @@ def test_a_slot_stays_until_it_is_on_disk(budget):
     assert (copied(checkpoints, 10)["a"] == 10).all() and used_mib(memory) == PAIR_MIB // 2
     memory.release(*memory.submitted())
     checkpoints.keep_budget(12)
+    checkpoints.end_watch()
     assert used_mib(memory) == 0 and not checkpoints.steps()
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_slots_are_given_up_between_two_commits_but_not_in_a_recovery(budget, monkeypatch, trains):
+    monkeypatch.setattr(memory_checkpoint, "_WATCH_S", 0.001)
+    checkpoints = ready(memory := NodeMemory.create())
+    begin(checkpoints, 10)
+    checkpoints.keep_budget(11)
+    if not trains:
+        checkpoints.end_watch()
+        assert "resilient-budget" not in [thread.name for thread in threading.enumerate()]
+    budget.mib = 0
+    memory.ledger.refused()  # the agent has measured an evaluation
+    if trains:
+        wait_until(lambda: used_mib(memory) == 0, "the slots are free")
+        assert not checkpoints.has_checkpoint and not checkpoints.can_write
+        checkpoints.stop()
+    else:
+        assert (copied(checkpoints, 10)["a"] == 10).all()

@@ -19,7 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.checkpoints import NodeMemory
+from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies import checkpoint_reader
 from resilient.state.copies.checkpoint_files import step_dir
 from resilient.state.copies.part_files import PartImage, read_image

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from resilient.host_memory import memory_cgroups
+from resilient.state.copies import checkpoint_reader
 from tests.components.state.writing import scan
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
@@ -33,6 +34,8 @@ def main(job):
         model(torch.ones(2)).backward()
         optimizer.step()
         job.commit()
+    best = model.state_dict() | {{"frozen": torch.zeros(()).expand_as(model.frozen)}}
+    model.load_state_dict(best)
 
 main()
 """
@@ -60,7 +63,8 @@ def limit() -> Iterator[Path]:
 @pytest.mark.slow
 @pytest.mark.parametrize("num_copies", [0.7, 1.7])
 def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
-    """The kernel would kill a rank that takes more memory than for this number of copies."""
+    """The kernel would kill a rank that takes more memory than for this number of copies. The last
+    checkpoint must have the result, and not the best weights."""
     directory = tmp_path / "checkpoints"
     options = ("--standalone", f"--checkpoint-dir={directory}", "--checkpoint-every=8")
     run = launcher(*options, launcher.script(LIMITED_SCRIPT), limit, int(num_copies * STATE_MIB))
@@ -68,6 +72,8 @@ def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
     assert run.stderr.count("no memory for memory checkpoints") == 1, run.stderr
     assert ("The training waits while checkpoints" in run.stderr) == (num_copies < 1), run.stderr
     assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]
+    assert run.stderr.count(f"{STATE_MIB} MiB of state pass through") == 1, run.stderr
+    assert checkpoint_reader.load(directory, 9).tensors["model.frozen"].all()
 
 
 GROWING_SCRIPT = """
@@ -89,11 +95,13 @@ def main(job):
     leak = []
     while not Path("end").exists():
         total, free = total_and_free_bytes()
+        evaluates = Path("leak").exists() and "evaluation" in sys.argv
         if Path("leak").exists() and free > total / 20:
             leak.append(torch.ones(2 * MIB, dtype=torch.uint8))
-        model(torch.ones(2)).backward()
-        optimizer.step()
-        job.commit()
+        if not evaluates:
+            model(torch.ones(2)).backward()
+            optimizer.step()
+            job.commit()
         time.sleep(0.01)
 
 main()
@@ -101,10 +109,11 @@ main()
 
 
 @pytest.mark.slow
-def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, launcher):
+@pytest.mark.parametrize("where", ["steps", "evaluation"])
+def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, launcher, where):
     """The training takes memory only while 5 % are free, so the node must yield before that."""
     limit.write_text(str(512 << 20))
-    script = launcher.script(GROWING_SCRIPT), limit.with_name("cgroup.procs")
+    script = launcher.script(GROWING_SCRIPT), limit.with_name("cgroup.procs"), where
     run = launcher("--standalone", "--arena=no", "--memory-checkpoint-every=4", *script)
 
     def wait_for(condition, what: str) -> None:
@@ -125,6 +134,50 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
     first, *_ = (line for line in run.stderr.splitlines() if "no memory for" in line)
     assert "no memory for spares" in first and "keeps memory checkpoints" in first
     assert run.effects("KillWorker")[0]["reason"] == "its node has no memory for it"
+
+
+STORE_SCRIPT = """
+import os, time, torch, resilient
+from resilient.protocol import startup
+
+def wait_for_mib(num_mib):
+    while os.stat(startup.read_settings().memory_path).st_blocks >> 11 > num_mib:
+        time.sleep(0.01)
+
+@resilient.train
+def main(job):
+    torch.manual_seed(0)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2048, 1024))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    torch.manual_seed(job.rank)
+    job.protect(model=model, optimizer=optimizer)
+    while job.step < 30:
+        (loss := model(torch.rand(2048)).sin().mean()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.commit()
+    wait_for_mib(2 * (16 + 2))  # the pair of slots
+    print(job.rank, loss.item().hex(), flush=True)
+
+main()
+wait_for_mib(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_the_store_returns_the_memory_of_a_continuation_and_all_of_it_after_the_training(launcher):
+    script = launcher.script(STORE_SCRIPT)
+    options = "--standalone", "--nproc-per-node=2", "--memory-checkpoint-every=16"
+    whole = launcher(*options, script)
+    assert whole.wait() == 0, whole.stderr
+    # Only the store has the records of step 16 after the second fault, because a page has 8.
+    faults = "--inject=kill:rank=1,step=9", "--inject=kill:step=28"
+    env = {"RLIMIT_FSIZE": str(20 << 20)}
+    run = launcher(*options, "--new-processes", *faults, script, env=env)
+    assert run.wait() == 0 and len(run.effects("PublishPlan")) == 3, run.stderr
+    assert sorted(run.stdout.splitlines()) == sorted(whole.stdout.splitlines()), run.stderr
+    assert "pass through" not in run.stderr
 
 
 ADDRESS_SCRIPT = """

@@ -1,9 +1,13 @@
-"""Memory that the agent of a node holds, for checkpoints that outlive the workers.
+"""The store of a node: memory that the agent holds, for copies that outlive the workers.
 
-The memory has a pair of slots for each shard of the state that the node has. A new checkpoint
+Each copy is an *image* in a *slot*. One table has an entry for each slot, with the label of its
+image. The entry is erased before the slot is written, and is *published* when the image is
+complete. budget.py decides which images the node keeps.
+
+The store has a pair of slots for the checkpoints of each shard that the node has. A new checkpoint
 replaces the older one of its pair, so a complete checkpoint is always there, even if the rank that
-copies is killed. The record of a slot says which checkpoint the slot contains. It is erased before
-the slot is written, and written when the checkpoint is complete.
+copies is killed. These slots keep their memory, because a GPU needs it pinned. All other kinds of
+images take any free slot, and return its memory; see loose.py.
 
 A rank *submits* a slot to have it written to disk. The writer process of the node writes the slot,
 and then *releases* it. No rank changes a submitted slot. The submission is one word in this memory,
@@ -12,34 +16,35 @@ so it survives the death of the rank and of the writer process.
 If the state is sharded, each shard has three more slots; see `ShardSlots`. A rank can ask the
 writer process to send a checkpoint to the next node. This request is one word, too.
 
-The agent only reads the records and never maps the slots. Otherwise the kernel would count the
-checkpoints as memory of the agent when it looks for a process to kill.
+The agent never maps a slot. Otherwise the kernel would count the checkpoints as memory of the agent
+when it looks for a process to kill.
 """
 
 from __future__ import annotations
 
+import enum
 import mmap
 import os
 import struct
 import time
 import zlib
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from resilient.protocol.model import StateCopy
-from resilient.protocol.node_memory.files import RECORDS_BYTES, RegionFiles
-from resilient.protocol.node_memory.ledger import MAX_SLOTS, NUM_WORDS, Ledger
+from resilient.protocol.model import LABEL_WORDS, StateCopy
+from resilient.protocol.node_memory.files import TABLE_BYTES, RegionFiles
+from resilient.protocol.node_memory.ledger import LOOSE_SLOTS, MAX_SLOTS, NUM_WORDS, Ledger
 from resilient.protocol.setbacks import CopyInterval
 
 SLOTS_PER_SHARD = 5
 MAX_SHARDS = MAX_SLOTS // SLOTS_PER_SHARD
+LOOSE_PER_RANK = len(LOOSE_SLOTS) // MAX_SHARDS
 WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
 _NAME = "resilient-checkpoints"
 _INTERVAL_FORMAT = struct.Struct("qddd")
-_RECORD_WORDS = 9  # the fields of a `MemoryCheckpoint`, with a checksum in place of the slot
 
 # Indexes of the words that follow the ledger. Single words are followed by arrays, which have one
 # entry for each slot. _TO_SEND, _SENT and _ARRIVED contain numbers of checkpoints.
@@ -47,7 +52,7 @@ _PERSISTED, _STALE_NS, _HEARTBEAT_NS, _PID, _GENERATION, _STALLED_NS, _INTERVAL 
     NUM_WORDS + index for index in range(7)
 )
 _ARRAYS = _INTERVAL + len(CopyInterval._fields)
-_SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _RECORDS = (
+_SUBMITTED, _TO_SEND, _SENT, _ARRIVED, _FROZEN_ID, _FROZEN_BYTES, _TABLE = (
     _ARRAYS + index * MAX_SLOTS for index in range(7)
 )
 
@@ -80,37 +85,59 @@ def is_received(slot: int) -> bool:
     return slot in slots_of(slot // SLOTS_PER_SHARD).received
 
 
-class MemoryCheckpoint(NamedTuple):
-    """A complete checkpoint of one shard in the memory of a node.
+class ImageKind(enum.IntEnum):
+    """The content of an image."""
+
+    CHECKPOINT = 0  # a shard of this node or of the previous one
+    RECORD = 1  # the small state of one rank, for the checkpoints with the same turn
+    RESULT = 2  # the parameters that a training has left; see state/committed_step/result.py
+    CONTINUATION = 3  # the state for a new process; see process/new_process.py
+
+
+class Image(NamedTuple):
+    """The entry of a complete image in the table.
 
     Attributes:
-        number: a sequence number, which is larger for each newer checkpoint.
-        step: the number of committed steps.
-        generation: the generation that committed the step.
-        num_bytes: size of the checkpoint.
-        shard, num_shards, sharding_id, num_sections: see `StateCopy`.
-        slot: index of its slot.
+        number: a sequence number, which is larger for each newer image.
+        rank, local_rank: of the rank that has written a record. The local rank is -1 if the record
+            has come from the previous node.
+        crc: the checksum of a record.
     """
 
     number: int
-    step: int
-    generation: int
+    label: StateCopy
     num_bytes: int
-    shard: int
-    num_shards: int
-    sharding_id: int
-    num_sections: int
     slot: int
+    kind: int = ImageKind.CHECKPOINT
+    rank: int = -1
+    local_rank: int = -1
+    crc: int = 0
 
     @property
-    def label(self) -> StateCopy:
-        shard = self.shard, self.num_shards, self.sharding_id
-        return StateCopy(self.step, "memory", self.generation, *shard, self.num_sections)
+    def step(self) -> int:
+        return self.label.step
 
     @property
     def turn(self) -> tuple[int, int]:
-        """The generation and the step, which order the checkpoints by when the ranks began them."""
-        return self.generation, self.step
+        return self.label.turn
+
+    @property
+    def words(self) -> tuple[int, ...]:
+        """The IMAGE_WORDS numbers that stand for this entry, in the table and between nodes."""
+        return self.number, self.kind, *self.label.words, self.num_bytes, self.slot, *self[-3:]
+
+    @classmethod
+    def from_words(cls, words: Sequence[int]) -> Image:
+        number, kind, *rest = words
+        num_bytes, slot, *of_record = rest[LABEL_WORDS:]
+        label = StateCopy.from_words(rest[:LABEL_WORDS], "memory")
+        return cls(number, label, num_bytes, slot, kind, *of_record)
+
+
+IMAGE_WORDS = len(Image._fields) - 1 + LABEL_WORDS
+_ENTRY = struct.Struct(f"{IMAGE_WORDS}q")
+_ENTRY_WORDS = IMAGE_WORDS + 1  # a checksum follows
+assert 8 * (_TABLE + _ENTRY_WORDS * LOOSE_SLOTS.stop) <= TABLE_BYTES
 
 
 class FrozenPrefix(NamedTuple):
@@ -121,7 +148,7 @@ class FrozenPrefix(NamedTuple):
 
 
 class NodeMemory(RegionFiles):
-    """The checkpoint memory of a node. Each slot is a region.
+    """The store of a node. Each slot is a region.
 
     Attributes:
         ledger: says which slots may have memory. Ask it before a slot grows.
@@ -131,7 +158,7 @@ class NodeMemory(RegionFiles):
 
     def __init__(self, fd: int) -> None:
         super().__init__(fd)
-        self._map = mmap.mmap(fd, RECORDS_BYTES)
+        self._map = mmap.mmap(fd, TABLE_BYTES)
         self._words = memoryview(self._map).cast("q")
         self.ledger = Ledger(self._words)
 
@@ -139,8 +166,9 @@ class NodeMemory(RegionFiles):
     def create(cls, num_ranks: int = 1) -> NodeMemory:
         """Create the memory for so many ranks, in the agent. It is empty, and takes a few pages."""
         fd = os.memfd_create(_NAME, os.MFD_CLOEXEC)
-        os.ftruncate(fd, RECORDS_BYTES)
-        (memory := cls(fd))._add_files(_NAME, SLOTS_PER_SHARD * num_ranks)
+        os.ftruncate(fd, TABLE_BYTES)
+        slots = *range(SLOTS_PER_SHARD * num_ranks), *LOOSE_SLOTS[: LOOSE_PER_RANK * num_ranks]
+        (memory := cls(fd))._add_files(_NAME, (slot + 1 for slot in slots))
         return memory
 
     def close(self) -> None:
@@ -159,20 +187,28 @@ class NodeMemory(RegionFiles):
 
     # ------------------------------------------------------------ slots
 
-    def _place_of(self, slot: int, start: int = 0) -> tuple[int, int]:
+    def place_of(self, slot: int, start: int = 0) -> tuple[int, int]:
         """Return the descriptor and the offset for a byte of a slot."""
         return self.locate((slot + 1) * self.REGION_BYTES + start)
 
-    def checkpoints(self) -> list[MemoryCheckpoint]:
-        """Return the complete checkpoints, newest first."""
+    def images(self, slots: Iterable[int]) -> list[Image]:
+        """Return the complete images in these slots, newest first."""
         found = []
-        for slot in self.ledger.slots():
-            start = _RECORDS + _RECORD_WORDS * slot
-            *fields, checksum = self._words[start : start + _RECORD_WORDS]
-            checkpoint = MemoryCheckpoint._make((*fields, slot))
-            if checkpoint.number and checksum == _checksum(checkpoint):
-                found.append(checkpoint)
-        return sorted(found, reverse=True)
+        for slot in slots:
+            start = _TABLE + _ENTRY_WORDS * slot
+            *words, checksum = self._words[start : start + _ENTRY_WORDS].tolist()
+            if words[0] and checksum == zlib.crc32(_ENTRY.pack(*words)):
+                found.append(Image.from_words(words))
+        return sorted(found, key=lambda image: image.number, reverse=True)
+
+    def checkpoints(self) -> list[Image]:
+        """Return the complete checkpoints, newest first."""
+        return self.images(self.ledger.slots())
+
+    def kind_in(self, slot: int) -> int | None:
+        """Return the kind of the image in a slot, or None. This is much faster than `images`."""
+        start = _TABLE + _ENTRY_WORDS * slot
+        return self._words[start + 1] if self._words[start] else None
 
     def reserve(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a slot for writing, and let the kernel provide its memory now.
@@ -180,7 +216,7 @@ class NodeMemory(RegionFiles):
         Raises:
             OSError: there is not enough memory.
         """
-        fd, offset = self._place_of(slot)
+        fd, offset = self.place_of(slot)
         with self._growing(slot, num_bytes):
             os.posix_fallocate(fd, offset, num_bytes)
         return mmap.mmap(fd, num_bytes, offset=offset)
@@ -197,25 +233,25 @@ class NodeMemory(RegionFiles):
 
     def read(self, slot: int, num_bytes: int) -> mmap.mmap:
         """Map a checkpoint. What this process writes to the map stays in this process."""
-        fd, offset = self._place_of(slot)
+        fd, offset = self.place_of(slot)
         return mmap.mmap(fd, num_bytes, access=mmap.ACCESS_COPY, offset=offset)
 
     def read_into(self, slot: int, start: int, buffer: memoryview) -> None:
         """Fill a buffer from a slot. Raise OSError if the slot is too short."""
-        fd, offset = self._place_of(slot, start)
+        fd, offset = self.place_of(slot, start)
         if os.preadv(fd, [buffer], offset) != len(buffer):
             raise OSError("the slot is too short")
 
     def write_bytes(self, slot: int, start: int, data: memoryview) -> None:
         """Write to a slot, which grows if necessary. Raise OSError if there is no memory."""
         end = start + len(data)
-        fd, offset = self._place_of(slot, start)
+        fd, offset = self.place_of(slot, start)
         with self._growing(slot, end):
             if end > self.REGION_BYTES or os.pwrite(fd, data, offset) != len(data):
                 raise OSError("the slot cannot grow")
 
     def free_except(self, used: Collection[int]) -> None:
-        """Free all other slots, because the node has no use for them any more."""
+        """Free all other slots of shards, because the node has no use for them any more."""
         self.free(set(self.ledger.slots()).difference(used))
         self.ledger.forget_except(used)
 
@@ -225,21 +261,26 @@ class NodeMemory(RegionFiles):
             if self.ledger.taken_bytes(slot):
                 self.erase(slot)
                 self.set_frozen(slot, FrozenPrefix())
-                start = (slot + 1) * self.REGION_BYTES
-                with suppress(OSError):  # some sandboxes do not support this call
-                    self.discard(start, start + self.REGION_BYTES)
-                    self.ledger.set_taken(slot, 0)
+                self.clear(slot)
+
+    def clear(self, slot: int) -> None:
+        """Erase the image in a slot of any kind, and return its memory."""
+        self.erase(slot)
+        start = (slot + 1) * self.REGION_BYTES
+        with suppress(OSError):  # some sandboxes do not support this call
+            self.discard(start, start + self.REGION_BYTES)
+            self.ledger.set_taken(slot, 0)
 
     def erase(self, slot: int) -> None:
-        """Forget the checkpoint in this slot, before another one is written to it."""
-        self._words[_RECORDS + _RECORD_WORDS * slot] = 0
+        """Forget the image in this slot, before another one is written to it."""
+        self._words[_TABLE + _ENTRY_WORDS * slot] = 0
 
-    def complete(self, checkpoint: MemoryCheckpoint) -> None:
-        """Record that the checkpoint is complete."""
-        start = _RECORDS + _RECORD_WORDS * checkpoint.slot
-        for index, value in enumerate((*checkpoint[1:-1], _checksum(checkpoint)), start + 1):
+    def publish(self, image: Image) -> None:
+        """Enter a complete image into the table."""
+        start, words = _TABLE + _ENTRY_WORDS * image.slot, image.words
+        for index, value in enumerate((*words[1:], zlib.crc32(_ENTRY.pack(*words))), start + 1):
             self._words[index] = value
-        self._words[start] = checkpoint.number
+        self._words[start] = image.number
 
     def frozen(self, slot: int) -> FrozenPrefix:
         """Return the frozen parameters that a slot has. They stay when its checkpoint is erased."""
@@ -274,11 +315,15 @@ class NodeMemory(RegionFiles):
         self._words[_STALLED_NS] = self._words[_INTERVAL] = 0
         self.ledger.note_recovery()
 
-    def request_sending(self, checkpoint: MemoryCheckpoint) -> None:
+    def end_transfers(self) -> None:
+        """Send and receive no further checkpoint, because the job is over."""
+        self.enter(-1)
+
+    def request_sending(self, checkpoint: Image) -> None:
         """Have the writer process send a checkpoint to the next node, once it is complete."""
         self._words[_TO_SEND + checkpoint.slot] = checkpoint.number
 
-    def unsent(self) -> list[MemoryCheckpoint]:
+    def unsent(self) -> list[Image]:
         """Return the checkpoints that the writer process still has to send."""
         words = self._words
         if all(words[_TO_SEND + slot] == words[_SENT + slot] for slot in self.ledger.slots()):
@@ -287,15 +332,15 @@ class NodeMemory(RegionFiles):
             its
             for its in self.checkpoints()
             if words[_TO_SEND + its.slot] == its.number != words[_SENT + its.slot]
-            if its.generation == self.generation
+            if its.label.generation == self.generation
         ]
 
-    def end_sending(self, checkpoint: MemoryCheckpoint, *, has_arrived: bool) -> None:
+    def end_sending(self, checkpoint: Image, *, has_arrived: bool) -> None:
         """Record that a transfer is complete, or was abandoned."""
         self._words[_ARRIVED + checkpoint.slot] = checkpoint.number if has_arrived else 0
         self._words[_SENT + checkpoint.slot] = checkpoint.number
 
-    def has_arrived(self, checkpoint: MemoryCheckpoint) -> bool:
+    def has_arrived(self, checkpoint: Image) -> bool:
         return self._words[_ARRIVED + checkpoint.slot] == checkpoint.number
 
     def note_stall(self) -> None:
@@ -308,7 +353,7 @@ class NodeMemory(RegionFiles):
 
     # ------------------------------------------------------------ the writer process
 
-    def submit(self, checkpoint: MemoryCheckpoint) -> None:
+    def submit(self, checkpoint: Image) -> None:
         """Have the writer process write a checkpoint to disk."""
         self._words[_SUBMITTED + checkpoint.slot] = checkpoint.num_bytes
 
@@ -358,7 +403,3 @@ class NodeMemory(RegionFiles):
     @property
     def is_writer_alive(self) -> bool:
         return self.writer_silence_s < WRITER_SILENCE_S
-
-
-def _checksum(checkpoint: MemoryCheckpoint) -> int:
-    return zlib.crc32(repr(tuple(checkpoint)).encode())

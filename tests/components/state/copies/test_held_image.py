@@ -1,0 +1,198 @@
+"""The records, the results and the states for new processes share the store and the budget of their
+node. Each stays for exactly as long as somebody needs it."""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import socket
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+import torch
+
+from resilient.host_memory import is_in_memory
+from resilient.protocol.model import StateCopy
+from resilient.protocol.node_memory import ledger
+from resilient.protocol.node_memory.budget import NUM_NEW_TURNS, Use
+from resilient.protocol.node_memory.images import Image, ImageKind, NodeMemory
+from resilient.protocol.node_memory.ledger import LOOSE_SLOTS
+from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
+from resilient.state.copies import held_image
+from resilient.state.copies.held_image import ImageHolder
+from resilient.state.encoding import encode
+from resilient.state.manifest import Metadata
+from resilient.state.small_state.record import RankRecord
+from tests.components.state.writing import part_of
+from tests.support.waiting import wait_until
+
+MIB = 1 << 20
+MODULE = "tests.components.state.copies.test_held_image"
+
+
+@pytest.fixture
+def memory() -> Iterator[NodeMemory]:
+    with closing(NodeMemory.create()) as found:
+        yield found
+
+
+def used_mib(memory: NodeMemory) -> int:
+    return os.fstat(memory.fd).st_blocks * 512 // MIB
+
+
+def limit_to(monkeypatch, memory: NodeMemory, safe_mib: int) -> None:
+    """Let the node have a training that leaves this much beside its margin."""
+    monkeypatch.setattr(ledger, "total_and_free_bytes", lambda: (1 << 40, 2 * safe_mib * MIB))
+    memory.ledger.refused()
+    memory.ledger.note_training()
+
+
+def part_with(step: int, num_mib: int):
+    part = part_of(step, {"a": torch.full((num_mib << 18,), float(step)), "b": torch.ones(3)})
+    return part._replace(metadata=Metadata({}, record=encode(RankRecord())))
+
+
+def label(step: int, generation: int = 0) -> StateCopy:
+    return StateCopy(step, "memory", generation)
+
+
+# ---------------------------------------------------------------- records
+
+
+def test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go(memory):
+    store = LooseImages(memory)
+    memory.write_bytes(0, 0, memoryview(b"the shard"))
+    memory.publish(Image(1, label(2), 9, 0))
+    for step in range(1, 40):
+        for rank, local_rank in (4, 0), (5, 1), (0, RECEIVED):
+            store.keep_record(label(step), rank, local_rank, b"%d of %d" % (step, rank))
+    assert store.records_of(2) == [b"2 of 0", b"2 of 5", b"2 of 4"]
+    assert store.records_of(2, 1) == [b"2 of 5"]
+    assert {its.step for its in store.records()} == {2, *range(40 - NUM_NEW_TURNS, 40)}
+    assert max(memory.ledger.held()) <= LOOSE_SLOTS[3 * (NUM_NEW_TURNS + 1)], "slots are reused"
+
+
+def test_the_newest_record_of_a_step_comes_first_and_replaces_that_of_its_turn(memory):
+    store = LooseImages(memory)
+    for generation, data in (1, b"repeated"), (0, b"sent again"), (1, b"after a section"):
+        store.keep_record(label(8, generation), 0, 0, data)
+    assert store.records_of(8) == [b"after a section", b"sent again"]
+
+
+def test_a_record_that_is_freed_while_it_is_read_is_absent(memory):
+    store = LooseImages(memory)
+    store.keep_record(label(0), 0, 0, b"the oldest")
+    (image,) = store.records()
+    for step in range(1, 2 + NUM_NEW_TURNS):
+        store.keep_record(label(step), 0, 0, b"a newer one")
+    assert memory.kind_in(image.slot) is not None and store.read_record(image) is None
+
+
+def keep_records_for_ever(rank: int, memory_fd: int) -> int:
+    store = LooseImages(NodeMemory(memory_fd))
+    while True:
+        store.keep_record(label(8), rank, rank, time.monotonic_ns().to_bytes(8, "big") * 10_000)
+
+
+def test_writers_that_are_killed_at_any_moment_leave_their_records_and_no_garbage(
+    memory, warm, tmp_path
+):
+    store = LooseImages(memory)
+    with (tmp_path / "log.txt").open("w") as log:
+        for _ in range(5):
+            began_ns, fds = time.monotonic_ns(), [log.fileno(), log.fileno(), memory.fd]
+            pids = [warm.fork(f"{MODULE}:keep_records_for_ever", [its], fds) for its in range(3)]
+
+            def have_written() -> bool:
+                return len({its.rank for its in store.records() if its.number > began_ns}) == 3  # noqa: B023
+
+            wait_until(have_written, "new records", (tmp_path / "log.txt").read_text)
+            for pid in pids:
+                os.kill(pid, signal.SIGKILL)
+            wait_until(lambda: None not in map(warm.status_of, pids), "their end")  # noqa: B023
+            for rank in range(3):
+                newest, *_ = store.records_of(8, rank)
+                assert newest == newest[:8] * 10_000
+                assert int.from_bytes(newest[:8], "big") > began_ns
+    store.sweep()
+    store.keep_record(label(8), 0, 0, b"frees the older ones")
+    assert len(memory.ledger.held()) == len(store.records()) == 3
+
+
+# ---------------------------------------------------------------- results and continuations
+
+
+def test_an_image_stays_while_it_travels_and_while_one_of_its_tensors_lives(memory):
+    store, parts = LooseImages(memory), [part_with(7, 1), part_with(8, 3)]
+    fd, image = ImageHolder(memory, "", pytest.fail).write(ImageKind.CONTINUATION, parts, int)
+    (entry,) = memory.images(LOOSE_SLOTS)
+    assert (entry.kind, entry.step) == (ImageKind.CONTINUATION, 8) and not memory.checkpoints()
+    assert memory.ledger.read()[1].held_bytes // MIB == used_mib(memory) == 4
+
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        socket.send_fds(ours, [b"."], [fd])
+        os.close(fd)
+        store.sweep()
+        _, (fd,), *_ = socket.recv_fds(theirs, 1, 1)
+    tensors = [part.tensors["a"] for part in image.open(fd)]
+    os.close(fd)
+    store.sweep()
+    assert [its.unique().tolist() for its in tensors] == [[7.0], [8.0]]
+
+    del tensors
+    gc.collect()
+    store.sweep()
+    assert used_mib(memory) == memory.ledger.total_bytes == 0 and not memory.images(LOOSE_SLOTS)
+
+
+def test_a_copy_that_is_stopped_leaves_nothing(memory):
+    def progress() -> None:
+        if used_mib(memory):
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        ImageHolder(memory, "", pytest.fail).write(ImageKind.RESULT, [part_with(1, 9)], progress)
+    LooseImages(memory).sweep()
+    assert used_mib(memory) == memory.ledger.total_bytes == 0
+
+
+def test_ranks_that_ask_at_once_do_not_exceed_the_budget_and_displace_nothing(memory, monkeypatch):
+    limit_to(monkeypatch, memory, 100)
+    memory.ledger.wish(Use.OWN, range(2), 20 * MIB)
+    with ThreadPoolExecutor(8) as threads:
+        claims = list(threads.map(LooseImages(memory).reserve, 8 * [25 * MIB]))
+    assert sum(map(bool, claims)) == 2 and not memory.ledger.refused()
+    for claim in filter(None, claims):
+        os.close(claim.fd)
+    claim = LooseImages(memory).reserve(60 * MIB)
+    assert claim, "their memory is free again"
+    os.close(claim.fd)
+
+
+@pytest.mark.parametrize("kind", [ImageKind.RESULT, ImageKind.CONTINUATION])
+def test_an_image_that_does_not_fit_goes_to_a_disk_and_not_to_tmpfs(memory, monkeypatch, kind):
+    if is_in_memory("/var/tmp") or not is_in_memory("/dev/shm"):
+        pytest.skip("needs a disk for /var/tmp, and tmpfs for /dev/shm")
+    limit_to(monkeypatch, memory, 2)
+    lines: list[str] = []
+    fd, image = ImageHolder(memory, "/dev/shm", lines.append).write(kind, [part_with(5, 3)], int)
+    assert os.readlink(f"/proc/self/fd/{fd}").startswith("/var/tmp/") and not used_mib(memory)
+    assert image.open(fd)[0].tensors["a"].unique().tolist() == [5.0]
+    assert lines == ["the host lacks memory, so 3 MiB of state pass through /var/tmp"]
+    os.close(fd)
+
+
+def test_without_a_disk_only_the_state_for_a_new_process_exceeds_the_budget(memory, monkeypatch):
+    """The result also stays in the tensors of the script."""
+    limit_to(monkeypatch, memory, 2)
+    monkeypatch.setattr(held_image, "is_in_memory", lambda directory: True)
+    holder, parts = ImageHolder(memory, tempfile.gettempdir(), print), [part_with(5, 3)]
+    os.close(holder.write(ImageKind.CONTINUATION, parts, int)[0])
+    with pytest.raises(OSError, match="neither the memory nor a local disk"):
+        holder.write(ImageKind.RESULT, parts, int)
