@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator
 import torch
 
 from resilient.protocol.footprint import Footprint
-from resilient.protocol.model import Config, Harm
+from resilient.protocol.model import Harm
+from resilient.protocol.startup import read_settings
 from resilient.stderr import say
 
 _HARDWARE = frozenset({46, 214, 220, 226, 802})
@@ -154,7 +155,7 @@ def wait_for_memory(
         pick: returns the device. Even its context may find no room.
         progress: is called often, and can end the wait by raising an exception.
     """
-    limit_s = Footprint(True, num_bytes).end_s(Config().kill_timeout_s)
+    limit_s = Footprint(True, num_bytes).end_s(read_settings().kill_timeout_s)
     deadline_s, has_said = time.monotonic() + limit_s, False
     while (room := _room_bytes(pick)) < num_bytes and time.monotonic() < deadline_s:
         if not has_said:

@@ -31,7 +31,7 @@ from resilient.errors import ConfigError, DeviceFault
 from resilient.imports import with_group_functions
 from resilient.patches import around, patch
 from resilient.protocol.footprint import Footprint
-from resilient.protocol.model import Config
+from resilient.protocol.startup import read_settings
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
 from resilient.stderr import say
@@ -48,7 +48,6 @@ _CONNECT_TRY_S = 5.0
 _CONNECT_TIMEOUT_S = 60.0
 _CHECK_EVERY_S = 0.02
 _DESTROY_TIMEOUT_S = 2.0
-_ABORT_TIMEOUT_S = Footprint(has_device=True).leave_s(Config().interrupt_timeout_s, 0.0)
 _SHARED_KEY = "resilient/shared"
 OWN_DEVICE_VARIABLE = "RESILIENT_OWN_DEVICE"
 """Environment variable that is set if each worker of a node sees only one device, its own."""
@@ -305,6 +304,10 @@ def join_from_environment(device: torch.device) -> None:
     dist.init_process_group(_backend(device), init_method="env://")
 
 
+def _abort_timeout_s() -> float:
+    return Footprint(has_device=True).leave_s(read_settings().interrupt_timeout_s, 0.0)
+
+
 def leave(*, orderly: bool = False) -> None:
     """Destroy all process groups of this process, and make its device meshes unusable.
 
@@ -322,10 +325,8 @@ def leave(*, orderly: bool = False) -> None:
     aborted = not orderly and bool(nccl.communicators())
     if aborted:
         nccl.aborts.begin()
-    if not nccl.aborts.wait(_ABORT_TIMEOUT_S):
-        raise DeviceFault(
-            f"an NCCL communicator could not be aborted within {_ABORT_TIMEOUT_S:g} s"
-        )
+    if not nccl.aborts.wait(timeout_s := _abort_timeout_s()):
+        raise DeviceFault(f"an NCCL communicator could not be aborted within {timeout_s:g} s")
     end_interrupted_batches()
     if dist.is_initialized() and not aborted:
         with suppress(Exception):  # torch may not be able to destroy a broken or incomplete group

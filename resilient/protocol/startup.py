@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from resilient.protocol.anomalies import StepSpans
+from resilient.protocol.model import Config
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
 CODE_VERSION = "RESILIENT_CODE_VERSION"
@@ -79,6 +80,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         checks_finite: a state with NaN or new infinities counts as poisoned.
         wait_timeout_s: the default limit of `job.wait`. 0: there is none.
         grace_s: the value of `--shutdown-timeout`.
+        interrupt_timeout_s, kill_timeout_s: see `Config`.
         new_processes: no process calls the train function twice.
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
@@ -97,6 +99,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     new_processes: bool = False
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()
+    interrupt_timeout_s: float = Config().interrupt_timeout_s
+    kill_timeout_s: float = Config().kill_timeout_s
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """The training state: how it is kept, copied, moved and written. Begin to read at protect.py.
 
     committed_step/   the committed step of this process, and when it is copied
-    copies/           the arena, the checkpoints in the memory of the node, and those on disk
+    copies/           the images in the store of the node, the arena, and the checkpoints on disk
     moving/           the restore, with the transfer between ranks and the resharding
     small_state/      the generators and the other values that each rank keeps for itself
     objects/          reads and writes modules, optimizers and other objects

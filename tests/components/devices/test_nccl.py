@@ -140,7 +140,7 @@ def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) 
 def test_leaving_waits_for_an_abort_only_so_long(
     there: list[Communicator], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(groups, "_ABORT_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(groups, "_abort_timeout_s", lambda: 0.2)
     groups.join_alone(CPU)
     there.append(Communicator(may_end=False))
     with pytest.raises(DeviceFault, match="could not be aborted"):
@@ -247,7 +247,7 @@ class Stuck:
         import time
         time.sleep(1000)
 
-groups._ABORT_TIMEOUT_S = 0.2
+groups._abort_timeout_s = lambda: 0.2
 
 @resilient.train
 def main(job):

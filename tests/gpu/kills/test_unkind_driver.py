@@ -20,7 +20,7 @@ from resilient.devices import groups
 from tests.support.waiting import wait_at_gate
 
 if "impatient" in sys.argv:
-    groups._ABORT_TIMEOUT_S = 0.5
+    groups._abort_timeout_s = lambda: 0.5
 
 def train(job):
     rank, device = dist.get_rank(), torch.device("cuda", torch.cuda.current_device())
