@@ -586,7 +586,7 @@ class _Worker:
                 self._context.streams.close()
                 if isinstance(order, wire.ReturnFromMain):
                     with suppress(RuntimeError):  # a lost device does not undo the success
-                        self._context.protected.memory.unmap()
+                        self._context.protected.free()
                     if checkpoints is not None and self._rank == 0:
                         starts.finish(checkpoints, self._context.step)
                     return

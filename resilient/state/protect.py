@@ -292,6 +292,12 @@ class Protected:
         for part in self.replay, self.replicas, self.live, self.context, self.result, self.changes:
             part.release()
 
+    def free(self) -> None:
+        """Let go of all copies when the job has finished. The script may need their memory."""
+        self.sources.give_up()
+        if self.context.memory_checkpoints is not None:
+            self.context.memory_checkpoints.unmap()
+
 
 for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled
     never_compile(_hook, with_callees=True)

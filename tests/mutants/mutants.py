@@ -113,9 +113,16 @@ MUTANTS = {
     ),
     "the next node keeps no records for the memory checkpoints": Mutant(
         "resilient/protocol/peer_page.py",
-        old="if write.others is None:",
+        old="if write.label is None:",
         new="if True:",
         killer="tests/unit/protocol/test_peer_page.py::test_a_record_has_left_when_the_call_returns",
+    ),
+    "the records of a checkpoint go before the checkpoint": Mutant(
+        "resilient/protocol/node_memory/budget.py",
+        old="if turn in newest or turn in of_checkpoints",
+        new="if turn in newest",
+        killer="tests/components/state/copies/test_held_image.py::"
+        "test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go",
     ),
     "a rank keeps an old record, although another rank has a newer one": Mutant(
         "resilient/state/moving/restore.py",

@@ -196,7 +196,7 @@ def _unpack(entry: bytes) -> tuple[Image, FrozenPrefix]:
     is_shard &= sent.kind == ImageKind.CHECKPOINT
     has_size = 0 <= frozen.num_bytes < sent.num_bytes
     if not (is_shard and 0 <= index < MAX_SHARDS and has_size and sent.step >= 0):
-        raise ConnectionError("the record is malformed")
+        raise ConnectionError("the entry is malformed")
     return sent, frozen
 
 

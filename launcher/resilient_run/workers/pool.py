@@ -54,6 +54,7 @@ from resilient_run.decisions.faults.slow_ranks import WorkSummary
 from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.exit_codes import exit_code
 from resilient_run.health.threads import in_thread
+from resilient_run.network.addresses import allow_many_files
 from resilient_run.network.peers import Connection
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
@@ -150,6 +151,7 @@ class WorkerPool:
         self._connect = connect
         self._connecting: set[asyncio.Task[None]] = set()
         self._num_failed_connections = 0  # in the newest generation
+        allow_many_files()
         self._memory = NodeMemory.create(options.num_slots)
         self._arenas = NodeArenas.create(options.num_slots)
         self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self._memory))
@@ -488,7 +490,10 @@ class WorkerPool:
         self.loop.call_soon(self._finish_entering, plan, members)
 
     def _lend_records(self, plan: Plan, members: list[Member]) -> None:
-        """Give one worker the small state on this node that no rank has on its own page."""
+        """Give one worker the small state on this node that no rank has on its own page.
+
+        This also puts the records that have arrived for memory checkpoints into the store.
+        """
         donors = [worker for worker, _ in plan.donors if worker.node == self.options.node]
         workers, point = [*(member.worker for member in members), *donors], plan.resume_point
         if workers and point.kind is ResumeKind.MEMORY:

@@ -29,7 +29,7 @@ from itertools import compress
 from typing import NamedTuple
 
 from resilient.protocol.model import LABEL_WORDS, StateCopy
-from resilient.protocol.node_memory.files import FLOCK, RegionFiles
+from resilient.protocol.node_memory.files import FLOCK, RegionFiles, has_file_limit
 
 MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
@@ -107,7 +107,8 @@ class NodeArenas(RegionFiles):
     def create(cls, num_ranks: int = 1) -> NodeArenas:
         """Create the empty memory, in the agent. Each of so many ranks may leave an orphan."""
         arenas = cls(os.memfd_create(_NAME, os.MFD_CLOEXEC))
-        arenas._add_files(_NAME, range(1, 1 + 2 * num_ranks))
+        if has_file_limit():
+            arenas._add_files(_NAME, (range(its + 1, its + 2) for its in range(2 * num_ranks)))
         return arenas
 
     def records(self) -> dict[int, ArenaRecord]:

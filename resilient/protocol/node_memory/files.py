@@ -3,9 +3,13 @@
 The memory is one range of *positions*, which is divided into large *regions*. Only the written
 pages take memory. Region 0 has the table that describes the other regions.
 
-One file usually has all regions. But `ulimit -f` also limits the offsets in such a file. Under this
-limit, each region that is likely to be used begins at the start of a file of its own. A *directory*
-in region 0 then names the descriptors of the agent.
+Some regions have files of their own, and a *directory* in region 0 names the descriptors of the
+agent. The first file has all other regions. There are two reasons for a further file:
+
+* The kernel locks a whole file while it provides or frees memory, which takes a minute for a large
+  copy. Each write to this file waits meanwhile.
+* `ulimit -f` also limits the offsets in a file. Under this limit, each region that is likely to be
+  used must begin at the start of a file.
 """
 
 from __future__ import annotations
@@ -27,7 +31,12 @@ FLOCK = struct.Struct("hhqqi4x")
 _MAX_FILES = 512
 _PUNCH_HOLE = 3
 _libc = ctypes.CDLL(None, use_errno=True)
-_ENTRY = struct.Struct("3i")  # a region, the pid of the agent, and its descriptor
+_ENTRY = struct.Struct("4i")  # a range of regions, the pid of the agent, and its descriptor
+
+
+def has_file_limit() -> bool:
+    """Return whether `ulimit -f` limits the size of files."""
+    return resource.getrlimit(resource.RLIMIT_FSIZE)[0] != resource.RLIM_INFINITY
 
 
 class RegionFiles:
@@ -41,20 +50,24 @@ class RegionFiles:
 
     def __init__(self, fd: int) -> None:
         self.fd = fd
-        self._further: dict[int, int] = {}  # the other files that are open, by their region
+        self._further: dict[int, int] = {}  # the other files that are open, by their first region
         self._paths = self._read_directory()
 
-    def _read_directory(self) -> dict[int, str]:
+    def _read_directory(self) -> dict[int, tuple[int, str]]:
+        """Return for each region in a further file the first region of this file, and its path."""
         entries = _ENTRY.iter_unpack(os.pread(self.fd, _MAX_FILES * _ENTRY.size, TABLE_BYTES))
-        return {region: f"/proc/{pid}/fd/{fd}" for region, pid, fd in entries if pid}
+        found: dict[int, tuple[int, str]] = {}
+        for first, end, pid, fd in entries:
+            found |= dict.fromkeys(range(first, end), (first, f"/proc/{pid}/fd/{fd}"))
+        return found
 
-    def _add_files(self, name: str, regions: Iterable[int]) -> None:
-        """Give these regions their own files, if the size of files is limited."""
-        if resource.getrlimit(resource.RLIMIT_FSIZE)[0] == resource.RLIM_INFINITY:
-            return
-        for index, region in enumerate(islice(regions, _MAX_FILES)):
-            fd = self._further[region] = os.memfd_create(name, os.MFD_CLOEXEC)
-            entry = _ENTRY.pack(region, os.getpid(), fd)
+    def _add_files(self, name: str, groups: Iterable[range]) -> None:
+        """Give each of these groups of regions a file, as far as `ulimit -n` leaves room. Only the
+        agent does so, and only once."""
+        most = min(_MAX_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
+        for index, regions in enumerate(islice(groups, most)):
+            fd = self._further[regions.start] = os.memfd_create(name, os.MFD_CLOEXEC)
+            entry = _ENTRY.pack(regions.start, regions.stop, os.getpid(), fd)
             os.pwrite(self.fd, entry, TABLE_BYTES + index * _ENTRY.size)
         self._paths = self._read_directory()
 
@@ -64,14 +77,14 @@ class RegionFiles:
         Raises:
             OSError: the file cannot be opened.
         """
-        region, offset = divmod(position, self.REGION_BYTES)
-        if region not in self._paths:
+        if (found := self._paths.get(position // self.REGION_BYTES)) is None:
             return self.fd, position
-        if region not in self._further:
-            fd = os.open(self._paths[region], os.O_RDWR | os.O_CLOEXEC)
-            if self._further.setdefault(region, fd) != fd:  # another thread was faster
+        first, path = found
+        if first not in self._further:
+            fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            if self._further.setdefault(first, fd) != fd:  # another thread was faster
                 os.close(fd)
-        return self._further[region], offset
+        return self._further[first], position - first * self.REGION_BYTES
 
     def discard(self, start: int, end: int) -> None:
         """Return the memory at these positions of a region. Raise OSError if this system cannot."""

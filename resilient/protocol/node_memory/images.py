@@ -33,13 +33,17 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import LABEL_WORDS, StateCopy
-from resilient.protocol.node_memory.files import TABLE_BYTES, RegionFiles
+from resilient.protocol.node_memory.files import TABLE_BYTES, RegionFiles, has_file_limit
 from resilient.protocol.node_memory.ledger import LOOSE_SLOTS, MAX_SLOTS, NUM_WORDS, Ledger
 from resilient.protocol.setbacks import CopyInterval
 
 SLOTS_PER_SHARD = 5
 MAX_SHARDS = MAX_SLOTS // SLOTS_PER_SHARD
-LOOSE_PER_RANK = len(LOOSE_SLOTS) // MAX_SHARDS
+_LARGE_PER_RANK = 3  # a result, a continuation, and an image that is being freed
+LARGE_SLOTS = LOOSE_SLOTS[: _LARGE_PER_RANK * MAX_SHARDS]
+RECORD_SLOTS = LOOSE_SLOTS[len(LARGE_SLOTS) :]
+_RECORDS_PER_RANK = len(RECORD_SLOTS) // MAX_SHARDS
+_RANKS_OF_FULL_NODE = 16
 WRITER_SILENCE_S = 10.0
 """No worker waits for a writer process that has shown no sign of life for this long."""
 
@@ -128,10 +132,9 @@ class Image(NamedTuple):
 
     @classmethod
     def from_words(cls, words: Sequence[int]) -> Image:
-        number, kind, *rest = words
-        num_bytes, slot, *of_record = rest[LABEL_WORDS:]
-        label = StateCopy.from_words(rest[:LABEL_WORDS], "memory")
-        return cls(number, label, num_bytes, slot, kind, *of_record)
+        label = StateCopy.from_words(words[2 : 2 + LABEL_WORDS], "memory")
+        num_bytes, slot, rank, local_rank, crc = words[2 + LABEL_WORDS :]
+        return cls(words[0], label, num_bytes, slot, words[1], rank, local_rank, crc)
 
 
 IMAGE_WORDS = len(Image._fields) - 1 + LABEL_WORDS
@@ -145,6 +148,20 @@ class FrozenPrefix(NamedTuple):
 
     frozen_id: int = 0
     num_bytes: int = 0
+
+
+def _slots_by_file(num_ranks: int) -> list[range]:
+    """Return the slots that get further files; see files.py.
+
+    **A record never shares a file with a large image,** because the agent and the training thread
+    write records, and must not wait. The large images of the ranks do not wait for each other.
+    """
+    is_limited = has_file_limit()
+    number = num_ranks if is_limited else min(num_ranks, _RANKS_OF_FULL_NODE)
+    slots = [*range(SLOTS_PER_SHARD * number), *LARGE_SLOTS[: _LARGE_PER_RANK * number]]
+    if is_limited:  # half of the records come from the previous node, which may have more ranks
+        slots += RECORD_SLOTS[: _RECORDS_PER_RANK * max(num_ranks, _RANKS_OF_FULL_NODE // 2)]
+    return ([] if is_limited else [RECORD_SLOTS]) + [range(slot, slot + 1) for slot in slots]
 
 
 class NodeMemory(RegionFiles):
@@ -163,12 +180,16 @@ class NodeMemory(RegionFiles):
         self.ledger = Ledger(self._words)
 
     @classmethod
-    def create(cls, num_ranks: int = 1) -> NodeMemory:
-        """Create the memory for so many ranks, in the agent. It is empty, and takes a few pages."""
+    def create(cls, num_ranks: int = 0) -> NodeMemory:
+        """Create the store, in the agent. It is empty, and takes a few pages.
+
+        Args:
+            num_ranks: the slots of so many ranks get files of their own.
+        """
         fd = os.memfd_create(_NAME, os.MFD_CLOEXEC)
         os.ftruncate(fd, TABLE_BYTES)
-        slots = *range(SLOTS_PER_SHARD * num_ranks), *LOOSE_SLOTS[: LOOSE_PER_RANK * num_ranks]
-        (memory := cls(fd))._add_files(_NAME, (slot + 1 for slot in slots))
+        groups = (range(slots.start + 1, slots.stop + 1) for slots in _slots_by_file(num_ranks))
+        (memory := cls(fd))._add_files(_NAME, groups)
         return memory
 
     def close(self) -> None:

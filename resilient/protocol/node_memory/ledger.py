@@ -19,7 +19,7 @@ from resilient.protocol.node_memory.budget import Room, Use, Wishes, admits, is_
 
 MAX_SLOTS = 640
 """The number of slots for shards."""
-LOOSE_SLOTS = range(MAX_SLOTS, MAX_SLOTS + 2048)
+LOOSE_SLOTS = range(MAX_SLOTS, MAX_SLOTS + 2176)
 """The slots for held images, which follow them; see loose.py."""
 
 _OF_SLOTS = Use.OWN, Use.RECEIVED, Use.DISK

@@ -18,15 +18,20 @@ import fcntl
 import os
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.budget import retain_records
 from resilient.protocol.node_memory.files import FLOCK
-from resilient.protocol.node_memory.images import Image, ImageKind, NodeMemory
-from resilient.protocol.node_memory.ledger import LOOSE_SLOTS
+from resilient.protocol.node_memory.images import (
+    LARGE_SLOTS,
+    RECORD_SLOTS,
+    Image,
+    ImageKind,
+    NodeMemory,
+)
 
 RECEIVED = -1
 """The local rank in the records of the previous node."""
@@ -59,7 +64,8 @@ class LooseImages:
         Raises:
             OSError: the node has no memory or no slot for it.
         """
-        memory, claim = self._memory, self._claim_empty()
+        memory = self._memory
+        claim = self._claim_first(RECORD_SLOTS, lambda slot: memory.kind_in(slot) is None)
         with _releasing(claim.fd):
             memory.write_bytes(claim.slot, 0, memoryview(record))
             image = Image(time.monotonic_ns(), label, len(record), claim.slot, ImageKind.RECORD)
@@ -109,11 +115,12 @@ class LooseImages:
             OSError: no file can be opened, or all slots are in use.
         """
         self.sweep()
+        ledger = self._memory.ledger
         with self._admitting() as is_alone:
-            if not (is_alone and self._memory.ledger.has_room(num_bytes)):
+            if not (is_alone and ledger.has_room(num_bytes)):
                 return None
-            claim = self._claim_empty()
-            self._memory.ledger.set_taken(claim.slot, num_bytes)
+            claim = self._claim_first(LARGE_SLOTS, lambda slot: not ledger.taken_bytes(slot))
+            ledger.set_taken(claim.slot, num_bytes)
         return claim
 
     def publish(self, claim: Claim, kind: ImageKind, label: StateCopy) -> None:
@@ -140,11 +147,10 @@ class LooseImages:
         fd, start = self._memory.place_of(slot)
         return None if (own := _lock(fd, start)) is None else Claim(slot, own, start)
 
-    def _claim_empty(self) -> Claim:
-        for slot in LOOSE_SLOTS:
-            if self._memory.kind_in(slot) is None and (claim := self._claim(slot)):
-                if self._memory.kind_in(slot) is None:
-                    self._memory.clear(slot)  # its last writer may have been killed
+    def _claim_first(self, slots: range, is_empty: Callable[[int], bool]) -> Claim:
+        for slot in filter(is_empty, slots):
+            if claim := self._claim(slot):
+                if is_empty(slot):
                     return claim
                 os.close(claim.fd)
         raise OSError(errno.ENOSPC, "all slots in the memory of this node are in use")

@@ -119,11 +119,6 @@ class MemorySaver:
         if self._context.memory_checkpoints is not None:
             self._context.memory_checkpoints.finish()
 
-    def unmap(self) -> None:
-        """Let the agent free the memory of the checkpoints, because the job has finished."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.unmap()
-
     def checkpoint(self) -> None:
         """Write the committed step to the memory of the node, if it is time. Collective."""
         checkpoints, committed = self._context.memory_checkpoints, self._to_copy()

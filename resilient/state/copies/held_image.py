@@ -76,16 +76,18 @@ class ImageHolder:
         Raises:
             OSError: neither the memory nor a disk has room.
         """
+        if not parts:
+            return os.memfd_create("resilient-no-image"), HeldImage(0, [])
         images = [PartImage(part) for part in parts]
         num_bytes = sum(image.padded_bytes for image in images)
-        if (store := self._store) is not None and parts:
+        if (store := self._store) is not None:
             with suppress(OSError):  # `ulimit -f` or the kernel may refuse what the budget allows
                 if claim := store.reserve(num_bytes):
                     place = _write(claim.fd, claim.start, images, progress)
                     _publish(store, claim, kind, parts[-1])
                     return claim.fd, place
         directory = self._directory_for(kind, num_bytes)
-        if store is not None and parts:
+        if store is not None:
             size = f"{num_bytes >> 20} MiB"
             self._note(f"the host lacks memory, so {size} of state pass through {directory}")
         with tempfile.TemporaryFile(dir=directory) as file:
@@ -98,7 +100,7 @@ class ImageHolder:
             is_usable = os.access(directory, os.W_OK) and not is_in_memory(directory)
             if is_usable and shutil.disk_usage(directory).free > num_bytes:
                 return directory
-        if kind is ImageKind.RESULT and self._store is not None:
+        if kind is ImageKind.RESULT:
             raise OSError(errno.ENOSPC, "neither the memory nor a local disk has room")
         return own  # the state would otherwise end with its process
 

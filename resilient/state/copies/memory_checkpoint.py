@@ -749,7 +749,9 @@ class MemoryCheckpoints:
                 mapped.pop().close()
             self.memory.free(slots)
 
-        self._wait_copied()
+        for its_slots in list(self._copies):
+            if not slots.isdisjoint(its_slots):
+                self._wait_copied(its_slots)
         for slot in slots - self.memory.submitted().keys():
             self.memory.erase(slot)
         mapped = [self._slots.pop(slot) for slot in self._slots.keys() & slots]
@@ -861,7 +863,9 @@ class MemoryCheckpoints:
                 copy.join()
 
     def finish(self) -> None:
-        """Wait for the end of all copies. The agent may free their slots when the job is over."""
+        """Let no thread write to the slots any more. The agent frees them when the job is over."""
+        self.end_watch()
+        self._wait_reserved()
         self._wait_copied()
 
     def is_writing_to_disk(self) -> bool:
@@ -890,10 +894,10 @@ class MemoryCheckpoints:
 
         The writer process then waits only briefly for the files of other ranks.
         """
-        self.end_watch()
         self.memory.mark_stale()
         for copy in self._copies.values():
             copy.stop()
+        self.end_watch()
 
     def erase_after(self, version: Version) -> None:
         """Erase the checkpoints after this version, so that their slots are reused first."""

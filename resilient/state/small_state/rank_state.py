@@ -164,7 +164,8 @@ class RankState:
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
         of_some: the names of the objects that only some ranks have or had; see owners.py.
-        local_rank: says which records in the store are this rank's own.
+        local_rank: says which records in the store are this rank's own. None: the process has not
+            protected anything yet, so none of them are.
 
     Args:
         page: keeps the records if this process dies. None: nothing keeps them.
@@ -188,7 +189,7 @@ class RankState:
         self.writer = RecordWriter(page)
         self.borrowed: list[tuple[int, bytes]] = []
         self.of_some: Collection[str] = ()
-        self.local_rank = 0
+        self.local_rank: int | None = None
         self._page, self._note, self._node_store = page, note, store
         self._has_named_store = False
         self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
@@ -612,6 +613,7 @@ class RankState:
         store, step = self._node_store, label.step
         if store is None or self.withholds(step) or not (data := self._own(step)):
             return
+        assert self.local_rank is not None
         try:
             store.keep_record(label, self._rank, self.local_rank, data)
         except OSError as error:
@@ -701,7 +703,8 @@ class RankState:
 
     def _by_sections(self, step: int, predecessor: Page | None = None) -> dict[int, bytes]:
         """Return the newest record of a step for each number of sections."""
-        stored, inherited = self.stored(step, self.local_rank), _kept_on(predecessor, step)
+        stored = [] if self.local_rank is None else self.stored(step, self.local_rank)
+        inherited = _kept_on(predecessor, step)
         if stored:
             # If the ranks have new numbers, the predecessor had another local rank. Its record
             # then belongs to the process there, and two ranks must not continue with the same one.

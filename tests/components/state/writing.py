@@ -3,6 +3,7 @@ makes parts, and lists the checkpoints on disk."""
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -28,6 +29,12 @@ def part_of(step: int, tensors: Mapping[str, Tensor], shard: int = 0, **objects:
     entries = {name: entry_of(name, its, "parameters") for name, its in tensors.items()}
     snapshot = StateSnapshot(step, Metadata(objects), dict(tensors), entries=entries)
     return as_part(snapshot, Manifest(placement=Placement(shard=shard, is_leading=not shard)))
+
+
+def used_mib(memory: NodeMemory) -> int:
+    """Return the memory that the kernel has given to the files of a store."""
+    files = memory.fd, *{path for _, path in memory._paths.values()}
+    return sum(os.stat(its).st_blocks for its in files) >> 11
 
 
 class Found(NamedTuple):

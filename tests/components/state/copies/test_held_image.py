@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -20,15 +21,23 @@ from resilient.host_memory import is_in_memory
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory import ledger
 from resilient.protocol.node_memory.budget import NUM_NEW_TURNS, Use
-from resilient.protocol.node_memory.images import Image, ImageKind, NodeMemory
+from resilient.protocol.node_memory.images import (
+    LARGE_SLOTS,
+    RECORD_SLOTS,
+    Image,
+    ImageKind,
+    NodeMemory,
+)
 from resilient.protocol.node_memory.ledger import LOOSE_SLOTS
 from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
+from resilient.protocol.page import Page
 from resilient.state.copies import held_image
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.encoding import encode
 from resilient.state.manifest import Metadata
+from resilient.state.small_state.rank_state import RankState
 from resilient.state.small_state.record import RankRecord
-from tests.components.state.writing import part_of
+from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 
 MIB = 1 << 20
@@ -37,12 +46,8 @@ MODULE = "tests.components.state.copies.test_held_image"
 
 @pytest.fixture
 def memory() -> Iterator[NodeMemory]:
-    with closing(NodeMemory.create()) as found:
+    with closing(NodeMemory.create(1)) as found:
         yield found
-
-
-def used_mib(memory: NodeMemory) -> int:
-    return os.fstat(memory.fd).st_blocks * 512 // MIB
 
 
 def limit_to(monkeypatch, memory: NodeMemory, safe_mib: int) -> None:
@@ -74,7 +79,7 @@ def test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go(memor
     assert store.records_of(2) == [b"2 of 0", b"2 of 5", b"2 of 4"]
     assert store.records_of(2, 1) == [b"2 of 5"]
     assert {its.step for its in store.records()} == {2, *range(40 - NUM_NEW_TURNS, 40)}
-    assert max(memory.ledger.held()) <= LOOSE_SLOTS[3 * (NUM_NEW_TURNS + 1)], "slots are reused"
+    assert max(memory.ledger.held()) <= RECORD_SLOTS[3 * (NUM_NEW_TURNS + 1)], "slots are reused"
 
 
 def test_the_newest_record_of_a_step_comes_first_and_replaces_that_of_its_turn(memory):
@@ -91,6 +96,34 @@ def test_a_record_that_is_freed_while_it_is_read_is_absent(memory):
     for step in range(1, 2 + NUM_NEW_TURNS):
         store.keep_record(label(step), 0, 0, b"a newer one")
     assert memory.kind_in(image.slot) is not None and store.read_record(image) is None
+
+
+@pytest.mark.parametrize("num_ranks", [8, 64])
+def test_no_record_waits_for_the_file_of_a_large_image(num_ranks):
+    """The kernel locks a file while it provides memory, and the agent would lose its lease."""
+    with closing(NodeMemory.create(num_ranks)) as memory:
+        of_records = {memory.place_of(slot)[0] for slot in RECORD_SLOTS}
+        large = *range(5 * num_ranks), *LARGE_SLOTS[: 2 * num_ranks]
+        of_large = [memory.place_of(slot)[0] for slot in large]
+    assert of_records.isdisjoint(of_large) and (num_ranks > 8 or len({*of_large}) == len(large))
+
+
+def test_only_the_rank_of_a_slot_takes_its_record_for_its_own(memory, tmp_path):
+    """The ranks 8 and 9 have become 7 and 8. Their processes are new."""
+    store, written = LooseImages(memory), []
+    records = [encode(RankRecord(layout=(1, 10, 1), rank=rank)) for rank in (8, 9)]
+    for local_rank, record in enumerate(records):
+        store.keep_record(label(5), 8 + local_rank, local_rank, record)
+    state = RankState(None, print, store=store)
+    disk = SimpleNamespace(write_record=lambda *arguments: written.append(arguments))
+    state.leave(disk, str(tmp_path), [5], (0, 0))
+    assert not written, "a process that is interrupted in its set-up does not know its rank"
+
+    with closing(Page.create()) as of_old_rank_8:
+        of_old_rank_8.keep(5, records[0])
+        state.local_rank = 1
+        assert state.find(5, of_old_rank_8) == records[1]
+        assert set(state.offer(5)) == set(records)
 
 
 def keep_records_for_ever(rank: int, memory_fd: int) -> int:

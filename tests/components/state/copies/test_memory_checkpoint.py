@@ -34,7 +34,7 @@ from resilient.state.manifest import Entry, Manifest, Metadata, Scope
 from resilient.state.parts import Part
 from resilient.state.watch import WriteWatch
 from resilient_run.helpers import peer_checkpoint
-from tests.components.state.writing import part_of
+from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 
 ALONE = (0, [(0, 0)])
@@ -479,11 +479,6 @@ def budget(monkeypatch) -> SimpleNamespace:
     size = property(lambda room: (found.mib if room.has_trained else found.first_mib) << 20)
     monkeypatch.setattr(Room, "budget_bytes", size)
     return found
-
-
-def used_mib(memory: NodeMemory) -> int:
-    """Return what the kernel has given to the slots."""
-    return os.fstat(memory.fd).st_blocks * 512 >> 20
 
 
 def train(ring: Ring, steps: range) -> list[int]:

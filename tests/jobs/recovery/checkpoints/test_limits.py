@@ -139,9 +139,12 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
 STORE_SCRIPT = """
 import os, time, torch, resilient
 from resilient.protocol import startup
+from resilient.protocol.node_memory.images import NodeMemory
+from tests.components.state.writing import used_mib
 
 def wait_for_mib(num_mib):
-    while os.stat(startup.read_settings().memory_path).st_blocks >> 11 > num_mib:
+    memory = NodeMemory(os.open(startup.read_settings().memory_path, os.O_RDWR))
+    while used_mib(memory) > num_mib:
         time.sleep(0.01)
 
 @resilient.train
@@ -156,20 +159,21 @@ def main(job):
         optimizer.step()
         optimizer.zero_grad()
         job.commit()
-    wait_for_mib(2 * (16 + 2))  # the pair of slots
+    wait_for_mib(2 * (16 + 2) + 1)  # the pair of slots, and the records
+    model.load_state_dict(model.state_dict())  # this sets the result aside
     print(job.rank, loss.item().hex(), flush=True)
 
 main()
-wait_for_mib(0)
+wait_for_mib(1)
 """
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
-def test_the_store_returns_the_memory_of_a_continuation_and_all_of_it_after_the_training(launcher):
+def test_the_store_returns_the_memory_of_a_continuation_and_that_of_all_images_at_the_end(launcher):
     script = launcher.script(STORE_SCRIPT)
     options = "--standalone", "--nproc-per-node=2", "--memory-checkpoint-every=16"
-    whole = launcher(*options, script)
+    whole = launcher(*options, "--checkpoint-dir=checkpoints", script)
     assert whole.wait() == 0, whole.stderr
     # Only the store has the records of step 16 after the second fault, because a page has 8.
     faults = "--inject=kill:rank=1,step=9", "--inject=kill:step=28"
