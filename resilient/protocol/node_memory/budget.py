@@ -152,11 +152,14 @@ def shortage(wishes: Wishes, room: Room) -> str:
 
     return (
         f"no memory for {listed(refused)}, because {_size(room.peak_bytes)} of "
-        f"{_size(room.limit_bytes)} were in use. "
+        f"{_size(room.limit_bytes)} were in use, which leaves {_size(room.budget_bytes)} beside "
+        "the margin. "
         + (f"The node keeps {listed(sorted(kept))}. " if kept else "")
         + ". ".join(_COSTS[use] for use in refused)
     )
 
 
 def _size(num_bytes: int) -> str:
-    return f"{num_bytes / 2**30:.1f} GiB" if num_bytes >= 2**30 else f"{num_bytes / 2**20:.0f} MiB"
+    if num_bytes >= 2**30:
+        return f"{num_bytes / 2**30:.1f} GiB"
+    return f"{num_bytes / 2**20:.0f} MiB" if num_bytes >= 2**20 else "less than 1 MiB"

@@ -80,10 +80,13 @@ class Ledger:
 
     def note_training(self) -> None:
         """Note that the training has made the first steps of its generation."""
-        words = self._words
-        words[_HAS_TRAINED] = True
-        if before_bytes := words[_LEFT_BEFORE_RECOVERY]:
-            words[_LEFT], words[_LEFT_BEFORE_RECOVERY] = before_bytes, 0
+        self.forget_recovery()
+        self._words[_HAS_TRAINED], self._words[_LEFT_BEFORE_RECOVERY] = True, 0
+
+    def forget_recovery(self) -> None:
+        """Forget what the recovery in progress has needed so far; see `note_recovery`."""
+        if before_bytes := self._words[_LEFT_BEFORE_RECOVERY]:
+            self._words[_LEFT] = before_bytes
 
     def note_recovery(self) -> None:
         """Let the measurements count only until `note_training`. A recovery takes memory for a

@@ -102,6 +102,11 @@ class MemorySaver:
         if checkpoints is not None and committed is not None:
             checkpoints.note_step(committed.step)
 
+    def begin_training(self) -> None:
+        """Let the checkpoints yield to the script, after `Protected.protect` has returned."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.begin_training()
+
     def keep_budget(self) -> None:
         """Give up the memory checkpoints for which the node has no room any more, now and until
         `end_training`. Call this after each commit."""
@@ -132,13 +137,17 @@ class MemorySaver:
                 time.sleep(_POLL_S)
 
     def checkpoint_if_ready(self) -> None:
-        """Write the committed step to the memory of the node, if it is possible now. Collective."""
+        """Write the committed step to the memory of the node, unless the copy before is still on
+        its way. The training waits only until the slots have their memory. Collective."""
         checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         if checkpoints is None or committed is None:
             return
-        for _ in range(2):  # the first agreement in a generation only finds the memory
-            if checkpoints.is_on and self._newest_step != committed.step:
-                self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
+        while checkpoints.is_on and self._newest_step != committed.step:
+            self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
+            if not checkpoints.is_preparing:
+                return
+            self._context.progress()
+            time.sleep(_POLL_S)
 
     def checkpoint_now(self) -> None:
         """Write the committed step to the memory of the node, even if the training must wait for

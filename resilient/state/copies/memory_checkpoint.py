@@ -259,6 +259,7 @@ class MemoryCheckpoints:
         training_thread_s: processor time that the training thread has spent on the last checkpoint.
         setbacks: those of the job, as all ranks of the generation know them.
         must_wait: a copy was torn, so each one must be complete before the script continues.
+        is_preparing: at the last agreement, some rank was still reserving its slots.
 
     Args:
         note: is called with each line that the user should read.
@@ -280,7 +281,7 @@ class MemoryCheckpoints:
         self.training_thread_s = 0.0
         self.setbacks = Setbacks()
         self._pace = Pace()
-        self.must_wait = False
+        self.must_wait = self.is_preparing = False
         self.memory = memory
         self._note = note
         self.is_aborted = is_aborted
@@ -534,6 +535,9 @@ class MemoryCheckpoints:
             self._schedule(step, of_all)
         # If one node has no memory, none makes checkpoints. It may have more after its first steps.
         self._lacks_memory = of_all.status == _IMPOSSIBLE
+        self.is_preparing = of_all.status == _NOT_READY
+        if self._lacks_memory and self._role.pair == 0:
+            self.memory.set_interval(CopyInterval(0, 0.0, 0.0, 0.0))
         retry = step + min(max(step - self._first_step, MIN_INTERVAL), _MAX_RETRY_STEPS)
         self._due = retry if self._lacks_memory else self._next_agreement(step)
         return begins
@@ -698,15 +702,18 @@ class MemoryCheckpoints:
             return f"this node has no memory for a copy: {str(error) or type(error).__name__}"
         return ""
 
+    def begin_training(self) -> None:
+        """Keep the budget from now on. Call this when all ranks have restored their state, because
+        they may read a slot until then."""
+        self.memory.ledger.forget_recovery()
+        self.memory.ledger.refused()  # the peak of the restore is over, and must cost no copy
+        self.keep_budget(self._first_step)
+
     def keep_budget(self, step: int) -> None:
         """Give up the slots for which the node has no room any more, now and until `end_watch`.
-        Call this after each commit.
-
-        In the first steps, another rank may still read a slot for its restore.
-        """
-        if step <= self._first_step + MIN_INTERVAL:
-            return
-        self.memory.ledger.note_training()
+        Call this after each commit."""
+        if step > self._first_step + MIN_INTERVAL:
+            self.memory.ledger.note_training()
         if self._role.pair is not None and self._watch is None:
             has_ended = threading.Event()
             self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended

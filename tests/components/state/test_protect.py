@@ -43,6 +43,7 @@ from resilient.state.protect import Protected
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
 from tests.support.forms import slow
+from tests.support.waiting import WAIT_S
 
 
 class Net(nn.Module):
@@ -1185,6 +1186,24 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     )
     run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.context.page)
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
+
+
+def test_the_first_epoch_ends_with_a_checkpoint_although_its_slots_are_slow_to_get(monkeypatch):
+    protected = Protected(memory_checkpoints=MemoryCheckpoints(NodeMemory.create(), 100, print))
+    Run(protected, BUILDS["AdamW"]).train(2)
+    checkpoints, polls = protected.context.memory_checkpoints, threading.Semaphore(0)
+
+    def reserve(*arguments, below=checkpoints.memory.reserve):
+        for _ in range(3):
+            assert polls.acquire(timeout=WAIT_S)
+        return below(*arguments)
+
+    monkeypatch.setattr(memory_checkpoint, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(checkpoints.memory, "reserve", reserve)
+    monkeypatch.setattr(protected.context, "progress", polls.release)
+    protected.memory.checkpoint_if_ready()
+    checkpoints.finish()
+    assert checkpoints.steps() == [2]
 
 
 def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):

@@ -515,6 +515,13 @@ def test_checkpoints_that_do_not_fit_at_the_start_begin_after_the_first_steps(bu
     assert ranks[0].is_on and ranks[0].can_write
 
 
+def test_the_status_names_no_interval_if_there_are_no_checkpoints(budget):
+    budget.mib = budget.first_mib = 0
+    rank = MemoryCheckpoints(memory := NodeMemory.create(), AUTOMATIC, print)
+    rank.enter(0, AUTOMATIC, *ALONE)
+    assert not agree([rank], 4) and not agree([rank], 8) and memory.interval is None
+
+
 def test_under_pressure_the_shards_of_the_previous_node_go_first_and_then_the_own_ones(budget):
     ring = Ring([0, 0, 1, 1])
     assert train(ring, range(1, 7)) and ring.safe_step() >= 4
@@ -589,6 +596,26 @@ def test_only_the_peaks_of_the_training_shrink_the_budget_for_ever(monkeypatch):
     assert left_after(90, 60, 80) == 60
     memory.enter(1)
     assert left_after(5) == 60 and left_after(50, 70) == 50
+
+
+def test_after_a_restore_the_copies_yield_to_an_evaluation_but_not_to_the_past_peak(monkeypatch):
+    def measure(free_mib: int) -> None:
+        monkeypatch.setattr(ledger, "total_and_free_bytes", lambda: (1 << 30, free_mib << 20))
+        memory.ledger.refused()
+
+    memory = NodeMemory.create()
+    measure(500)
+    begin(checkpoints := ready(memory), 10)
+    memory.ledger.note_training()
+    memory.enter(1)
+    checkpoints.enter(10, 1, *ALONE, 1)
+    measure(0)
+    measure(500)
+    checkpoints.begin_training()
+    assert (copied(checkpoints, 10)["a"] == 10).all()
+    measure(0)
+    wait_until(lambda: used_mib(memory) == 0, "the slots are free before the first commit")
+    checkpoints.stop()
 
 
 def test_a_slot_stays_until_it_is_on_disk(budget):
