@@ -152,7 +152,7 @@ class Reading:
 
 
 class Page:
-    """One progress page. The agent creates it, and the worker maps the same memory.
+    """The progress page of a worker. The agent creates it, and the worker maps the same memory.
 
     Attributes:
         area_bytes: the size of the largest record. It is AREA_BYTES, if `ulimit -f` allows this.

@@ -4,8 +4,8 @@ The *budget* follows from the moment at which the node has had the least room. S
 again, and an evaluation that comes once in an hour finds its memory. Each *use* gets all that it
 wishes, or nothing, because a step can be restored only from all of its shards.
 
-Some images are *held*: they are the only copy of what they have, so they are never given up. A
-large one gets memory only if it displaces no use; see loose.py.
+Some images are *held*: nothing else has their content, so the node never gives them up. A large
+held image gets memory only if no use loses its own for it; see loose.py.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 """The margin that stays free: a part of the training's peak, and a part of the limit."""
 
 NUM_NEW_TURNS = 4
-"""The records of so many turns stay without a checkpoint. It may be in progress, or be on another
-node or on its way to the disk."""
+"""The number of newest turns whose records stay, even if the node has no checkpoint of them. Their
+checkpoint may still be in progress, lie on another node, or be on its way to the disk."""
 
 Turn = tuple[int, int]
 """See `StateCopy.turn`."""
@@ -105,8 +105,8 @@ def retain(wishes: Wishes, room: Room) -> frozenset[Use]:
 
 
 def is_over(wishes: Wishes, taken: Mapping[int, int], room: Room) -> bool:
-    """Return whether the refused uses must free their slots. If they only may not grow, they keep
-    what they have.
+    """Return whether the refused uses must free their slots. They keep them if only a larger
+    size was refused, and the present one still fits.
 
     Args:
         taken: the bytes that each slot has now.
@@ -152,7 +152,7 @@ def shortage(wishes: Wishes, room: Room) -> str:
 
     return (
         f"no memory for {listed(refused)}, because {_size(room.peak_bytes)} of "
-        f"{_size(room.limit_bytes)} were in use, which leaves {_size(room.budget_bytes)} beside "
+        f"{_size(room.limit_bytes)} were in use, which leaves {_size(room.budget_bytes)} after "
         "the margin. "
         + (f"The node keeps {listed(sorted(kept))}. " if kept else "")
         + ". ".join(_COSTS[use] for use in refused)

@@ -184,7 +184,7 @@ class NodeMemory(RegionFiles):
         """Create the store, in the agent. It is empty, and takes a few pages.
 
         Args:
-            num_ranks: the slots of so many ranks get files of their own.
+            num_ranks: the number of ranks whose slots get files of their own.
         """
         fd = os.memfd_create(_NAME, os.MFD_CLOEXEC)
         os.ftruncate(fd, TABLE_BYTES)

@@ -106,7 +106,7 @@ class LooseImages:
     # ------------------------------------------------------------ results and continuations
 
     def reserve(self, num_bytes: int) -> Claim | None:
-        """Claim a slot for so many bytes. The caller writes them, and closes the descriptor.
+        """Claim a slot for an image of this size. The caller writes it, and closes the descriptor.
 
         Returns:
             None if the budget of the node has no room.
@@ -160,7 +160,7 @@ class LooseImages:
         """Let only one process at a time take from the budget, because all ranks ask at once.
 
         Yields:
-            False if the process before does not go on. A signal may have stopped it.
+            False if another process keeps the lock for too long. A signal may have stopped it.
         """
         deadline_s = time.monotonic() + _ADMISSION_S
         while (fd := _lock(self._memory.fd, 0)) is None:

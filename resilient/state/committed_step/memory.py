@@ -103,7 +103,7 @@ class MemorySaver:
             checkpoints.note_step(committed.step)
 
     def begin_training(self) -> None:
-        """Let the checkpoints yield to the script, after `Protected.protect` has returned."""
+        """Begin to give up checkpoints under memory pressure. Call this after the restore."""
         if self._context.memory_checkpoints is not None:
             self._context.memory_checkpoints.begin_training()
 
@@ -137,7 +137,7 @@ class MemorySaver:
                 time.sleep(_POLL_S)
 
     def checkpoint_if_ready(self) -> None:
-        """Write the committed step to the memory of the node, unless the copy before is still on
+        """Write the committed step to the memory of the node, unless the previous copy is still on
         its way. The training waits only until the slots have their memory. Collective."""
         checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         if checkpoints is None or committed is None:

@@ -703,8 +703,8 @@ class MemoryCheckpoints:
         return ""
 
     def begin_training(self) -> None:
-        """Keep the budget from now on. Call this when all ranks have restored their state, because
-        they may read a slot until then."""
+        """Give up slots under memory pressure from now on. Call this when all ranks have restored
+        their state, because they may read a slot until then."""
         self.memory.ledger.forget_recovery()
         self.memory.ledger.refused()  # the peak of the restore is over, and must cost no copy
         self.keep_budget(self._first_step)

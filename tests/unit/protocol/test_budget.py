@@ -96,7 +96,7 @@ def test_one_line_says_what_is_left_and_what_a_fault_costs():
     room = Room(2200 * GB, 1900 * GB, has_trained=True)
     assert shortage(of_shards(8, 60 * GB, 300 << 20), room) == (
         "no memory for the shards of the previous node (894.1 GiB), because 279.4 GiB of 2048.9 "
-        "GiB were in use, which leaves 1700.6 GiB beside the margin. The node keeps memory "
+        "GiB were in use, which leaves 1700.6 GiB after the margin. The node keeps memory "
         "checkpoints (894.1 GiB) and a copy for the disk (447.0 GiB) and spares (300 MiB). The "
         "loss of the previous node returns to a checkpoint on disk"
     )
