@@ -219,7 +219,8 @@ class PartImage:
             self.files[name] = self._add(files[name])
             if FROZEN in name:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
-        self._add([as_tail(_ImageTable(part.manifest.placement.shard, self.files, attachment))])
+        table = encode(_ImageTable(part.manifest.placement.shard, self.files, attachment))
+        self._add([table + len(table).to_bytes(_LENGTH_BYTES, "little")])
 
     @property
     def padded_bytes(self) -> int:
@@ -249,16 +250,6 @@ class PartImage:
         return start, end
 
 
-def as_tail(value: Any) -> bytes:
-    """Encode a value so that `tail_of` finds it at the end of a buffer."""
-    return (data := encode(value)) + len(data).to_bytes(_LENGTH_BYTES, "little")
-
-
-def tail_of(data: memoryview, kind: Any) -> Any:
-    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
-    return decode(data[-_LENGTH_BYTES - length : -_LENGTH_BYTES], kind)
-
-
 def estimate_bytes(snapshot: StateSnapshot) -> int:
     """Return roughly the size of the image of a state, without making a part."""
     tensors = snapshot.tensors().values()
@@ -267,7 +258,8 @@ def estimate_bytes(snapshot: StateSnapshot) -> int:
 
 def read_image(data: memoryview) -> tuple[Part, bytes]:
     """Return the part in an image, and its attachment. A tensor with one box is not copied."""
-    table: _ImageTable = tail_of(data, _ImageTable)
+    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
+    table: _ImageTable = decode(data[-_LENGTH_BYTES - length : -_LENGTH_BYTES], _ImageTable)
 
     def read(name: str) -> bytes:
         return bytes(data[slice(*table.files[name])])
