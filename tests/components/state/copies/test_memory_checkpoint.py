@@ -638,8 +638,9 @@ def test_slots_are_given_up_between_two_commits_but_not_in_a_recovery(budget, mo
     begin(checkpoints, 10)
     checkpoints.keep_budget(11)
     if not trains:
+        thread, _ = checkpoints._watch
         checkpoints.end_watch()
-        assert "resilient-budget" not in [thread.name for thread in threading.enumerate()]
+        assert not thread.is_alive()
     budget.mib = 0
     memory.ledger.refused()  # the agent has measured an evaluation
     if trains:
