@@ -6,7 +6,7 @@ and of `resilient.adapter.data`, and a contract in pyproject.toml holds them to 
 
 from __future__ import annotations
 
-from resilient.adapter.base import Adapter, CallPlace, check_release
+from resilient.adapter.base import Adapter, CallPlace, check_release, note_untested
 from resilient.adapter.loop import Loop, OpenSection
 from resilient.devices.timeouts import note as note_timeout
 from resilient.errors import ConfigError
@@ -41,6 +41,7 @@ __all__ = [
     "gather",
     "load",
     "note_timeout",
+    "note_untested",
     "patch",
     "require",
 ]

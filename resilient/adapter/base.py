@@ -13,6 +13,7 @@ from resilient.adapter.loop import Loop
 from resilient.data.interfaces import Hooks
 from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError
+from resilient.notices import say_once
 
 
 class CallPlace(NamedTuple):
@@ -87,17 +88,36 @@ class Adapter:
         raise NotImplementedError
 
 
+def note_untested(what: str) -> None:
+    """Let the job say once that no test covers a release or a setting, and continue.
+
+    Raise ConfigError instead if it has state or communication that the job cannot see.
+
+    Args:
+        what: such as "DeepSpeed with offload_param".
+    """
+    say_once(
+        f"a recovery of {what} is not tested. The job continues. Run `resilient check` to see "
+        "whether a fault changes the training"
+    )
+
+
 def check_release(module: str, oldest: tuple[int, int], end: tuple[int, int]) -> None:
     """Check the `__version__` of an imported module.
 
+    A newer release runs, and one line says that it is not tested. So the adapter must `require` the
+    private names that its safety needs.
+
     Args:
-        oldest, end: the oldest release that is supported, and the first one that is not.
+        oldest, end: the oldest release that is supported, and the first one that is not tested.
 
     Raises:
-        ConfigError: the release is not supported.
+        ConfigError: the release is too old.
     """
     version = str(getattr(sys.modules[module], "__version__", "0"))
     release = tuple(int(number) for number in re.findall(r"\d+", version)[:2])
-    if not oldest <= release < end:
+    if release < oldest:
         wanted = f"{module}>={oldest[0]}.{oldest[1]},<{end[0]}.{end[1]}"
         raise ConfigError(f"{module} {version} is not supported: install '{wanted}'")
+    if release >= end:
+        note_untested(f"{module} {version}")

@@ -15,7 +15,7 @@ RELEASES = {
     "deepspeed": ((0, 20), (0, 21)),
     "torchtitan": ((0, 3), (0, 4)),
 }
-"""The oldest release that is supported, and the first one that is not."""
+"""The oldest release that is supported, and the first one that is not tested."""
 
 DEEPSPEED: Names = {
     "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary",
@@ -46,7 +46,7 @@ SUMS_OF_TRL = Feature(
 
 
 def require_release(module: str) -> None:
-    """Raise ConfigError unless the imported release of a framework is supported."""
+    """Raise ConfigError if the imported release of a framework is too old; see `check_release`."""
     check_release(module, *RELEASES[module])
 
 

@@ -84,6 +84,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         new_processes: no process calls the train function twice.
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
+        job_directory: the temporary directory of the job on this node. "": there is none.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -99,6 +100,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     new_processes: bool = False
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()
+    job_directory: str = ""
     interrupt_timeout_s: float = Config().interrupt_timeout_s
     kill_timeout_s: float = Config().kill_timeout_s
 

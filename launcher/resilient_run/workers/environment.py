@@ -143,6 +143,7 @@ def of_settings(
         new_processes=options.new_processes,
         resizing_option=_resizing_option(options),
         shelf_paths=shelf.paths,
+        job_directory=options.launch.scratch,
         interrupt_timeout_s=options.config.interrupt_timeout_s,
         kill_timeout_s=options.config.kill_timeout_s,
     )

@@ -9,6 +9,8 @@ import pytest
 
 from resilient.adapter import ConfigError, registry
 from resilient.frameworks.names import require_release
+from resilient.notices import say_once
+from resilient.protocol.startup import WorkerSettings, as_variable
 
 
 def test_an_adapter_that_cannot_be_loaded_refuses_only_the_jobs_of_its_framework(monkeypatch):
@@ -20,8 +22,21 @@ def test_an_adapter_that_cannot_be_loaded_refuses_only_the_jobs_of_its_framework
         registry.declare({"value": 1})
 
 
-@pytest.mark.parametrize(("name", "version"), [("torchtitan", "0.4.0"), ("deepspeed", "0.19.9")])
-def test_an_unknown_release_is_refused(monkeypatch, name, version):
+@pytest.mark.parametrize(("name", "version"), [("torchtitan", "0.2.9"), ("deepspeed", "0.17.6")])
+def test_an_old_release_is_refused(monkeypatch, name, version):
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(__version__=version))
     with pytest.raises(ConfigError, match=f"{version} is not supported: install '{name}>="):
         require_release(name)
+
+
+def test_a_newer_release_runs_with_one_line_in_the_whole_job(monkeypatch, capsys, tmp_path):
+    monkeypatch.setitem(sys.modules, "lightning", SimpleNamespace(__version__="99.1.0"))
+    for name, value in as_variable(WorkerSettings(job_directory=str(tmp_path))).items():
+        monkeypatch.setenv(name, value)
+    for rank, num_lines in ("1", 0), ("0", 1), ("0", 0):
+        say_once.cache_clear()  # as in a new process
+        monkeypatch.setenv("RANK", rank)
+        require_release("lightning")
+        said = capsys.readouterr().err
+        assert said.count("lightning 99.1.0 is not tested") == num_lines
+        assert said.count("`resilient check`") == num_lines
