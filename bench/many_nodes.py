@@ -50,6 +50,7 @@ sys.path.insert(0, str(ROOT / "launcher"))
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import StateCopy, Status
+from resilient.system_calls import pidfd_open
 from resilient_run.agent.loop import Agent
 from resilient_run.commands import run as run_command
 from resilient_run.decisions.cluster import node_messages as nm
@@ -102,7 +103,7 @@ class AnsweringWorkers:
     def __init__(self, channels: Sequence[socket.socket]) -> None:
         self.loop = asyncio.new_event_loop()
         self.loop.set_exception_handler(self.on_error)
-        self.pidfd = os.pidfd_open(os.getpid())
+        self.pidfd = pidfd_open(os.getpid())
         for channel in channels:
             channel.send(zg.encode(zg.ImportsDone()))
             self.loop.add_reader(channel, self.on_request, channel)

@@ -14,6 +14,8 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
+from resilient.system_calls import memfd_create
+
 # The tables. A file has the name that `Folders.name_of` gives it.
 SOURCES = "sources"  # the content of a file, by its `source_key`
 VERSIONS = "versions"  # a `CodeVersion`, by its digest
@@ -53,7 +55,7 @@ class Shelf:
     @classmethod
     def create(cls) -> Shelf:
         """Return an empty shelf, which lives as long as this process."""
-        fds = [os.memfd_create("resilient-code") for _ in range(2)]
+        fds = [memfd_create("resilient-code") for _ in range(2)]
         return cls(tuple(f"/proc/{os.getpid()}/fd/{fd}" for fd in fds))
 
     def keys(self, table: str) -> set[str]:

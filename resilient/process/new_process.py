@@ -43,6 +43,7 @@ from resilient.state.copies.held_image import HeldImage
 from resilient.state.encoding import decode, encode
 from resilient.state.small_state.rng import Generators
 from resilient.stderr import say
+from resilient.system_calls import memfd_create
 
 
 class _Continuation(msgspec.Struct, frozen=True):
@@ -97,7 +98,7 @@ def start_again(
                 files.callback(os.close, image_fd)
             records = context.protected.rank_state.borrowed
             rest = _Continuation(wire.encode(order), context.step, generators, records, image)
-            file = files.enter_context(open(os.memfd_create("resilient-continuation"), "wb"))
+            file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
             file.write(encode(rest))
             file.flush()
         except Interrupted:  # a rank that does not report in time would be killed

@@ -44,6 +44,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from resilient.protocol.activity import Activity, ServiceUse, ServiceWait, Sight
+from resilient.system_calls import memfd_create
 
 HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
@@ -168,7 +169,7 @@ class Page:
 
     @classmethod
     def create(cls, name: str = "worker") -> Page:
-        fd = os.memfd_create(f"resilient-{name}", os.MFD_CLOEXEC)
+        fd = memfd_create(f"resilient-{name}")
         num_bytes, limit_bytes = PAGE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[0]
         if limit_bytes != resource.RLIM_INFINITY and limit_bytes < num_bytes:
             unit_bytes = NUM_RECORDS * mmap.ALLOCATIONGRANULARITY

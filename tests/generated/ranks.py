@@ -38,6 +38,7 @@ from resilient.protocol import startup
 from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.protect import Protected
+from resilient.system_calls import memfd_create
 from resilient_run.zygote.zygote import die_with_parent
 from tests.generated import inside
 from tests.generated.plain import PlainRank
@@ -188,7 +189,7 @@ class Lives:
         self._is_dead = False
         sys.path.insert(0, "")  # Python keeps the folder of the script there
         self._pinned: set[int] = set()
-        self._nowhere = os.memfd_create("nowhere")
+        self._nowhere = memfd_create("nowhere")
         self._clients: list[AgentClient] = _instances_of(AgentClient)
         self._arenas: list[NodeArenas] = _instances_of(NodeArenas)
         self._memories: list[NodeMemory] = _instances_of(NodeMemory)

@@ -28,6 +28,7 @@ import weakref
 from typing import Any, NamedTuple, NoReturn
 
 from resilient.code import version
+from resilient.system_calls import pidfd_open
 from resilient_run.zygote.hugepages import collapse_heap
 from resilient_run.zygote.zygote import die_with_parent
 from tests.support.warm import MARK_LIMIT
@@ -160,7 +161,7 @@ def serve(listener: socket.socket) -> Call:
                 return _set_up_child(json.loads(data), fds)
             for fd in fds:
                 os.close(fd)
-            pidfd = os.pidfd_open(pid)
+            pidfd = pidfd_open(pid)
             processes[pidfd] = pid, channel
             selector.register(pidfd, selectors.EVENT_READ)
             _answer(channel, {"pid": pid})

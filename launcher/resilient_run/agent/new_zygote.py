@@ -13,6 +13,7 @@ import signal
 import socket
 import time
 
+from resilient.system_calls import pidfd_open
 from resilient_run.agent import init_reaper
 from resilient_run.options import Options
 from resilient_run.waits import wait_until_stuck
@@ -46,7 +47,7 @@ async def keep_starting(
 
 async def _wait_for_failure(pid: int, timeout_s: float) -> str:
     """Wait until this process has ended or is stuck, and say which it is."""
-    loop, pidfd = asyncio.get_running_loop(), os.pidfd_open(pid)
+    loop, pidfd = asyncio.get_running_loop(), pidfd_open(pid)
     is_stuck = loop.create_task(wait_until_stuck(pid, timeout_s))
     loop.add_reader(pidfd, is_stuck.cancel)
     try:

@@ -26,6 +26,7 @@ from resilient.protocol import wire
 from resilient.protocol.model import Slot, Worker
 from resilient.protocol.page import Page
 from resilient.stderr import write
+from resilient.system_calls import pidfd_open, pidfd_send_signal
 from resilient_run.health.threads import in_thread
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.zygote import zygote as zg
@@ -119,7 +120,7 @@ class WorkerProcess:
         behind."""
         if self.pidfd is not None:
             try:
-                signal.pidfd_send_signal(self.pidfd, signum)
+                pidfd_send_signal(self.pidfd, signum)
             except ProcessLookupError:
                 pass
 
@@ -307,7 +308,7 @@ class ZygoteChannel:
         """
         self.socket.close()
         os.kill(self.pid, signal.SIGCONT)  # it may be stopped
-        pidfd = os.pidfd_open(self.pid)
+        pidfd = pidfd_open(self.pid)
         try:
             poll = select.poll()
             poll.register(pidfd, select.POLLIN)

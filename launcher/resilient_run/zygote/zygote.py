@@ -58,6 +58,7 @@ from resilient.host_memory import save_addresses
 from resilient.imports import import_all, with_group_functions
 from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
+from resilient.system_calls import pidfd_open
 from resilient_run.lifeline import Lifeline
 from resilient_run.network.addresses import allow_many_files
 from resilient_run.zygote import scratch, store_process
@@ -503,7 +504,7 @@ class _Zygote:
         # zygote can remove the temporary files of the workers. The end of the agent only sends
         # SIGCONT from now on, because a stopped zygote would stay for ever.
         try:
-            agent_pidfd = os.pidfd_open(self.agent_pid)
+            agent_pidfd = pidfd_open(self.agent_pid)
         except ProcessLookupError:
             return None
         if not self.is_successor:
@@ -615,7 +616,7 @@ class _Zygote:
 
     def _watch(self, number: int, pid: int) -> int:
         """Have `serve` reap a child when it ends. Return its pidfd."""
-        pidfd = os.pidfd_open(pid)
+        pidfd = pidfd_open(pid)
         self.pids[number], self.pidfds[number] = pid, pidfd
         self.lifelines[number] = Lifeline(pid)
         self.selector.register(pidfd, selectors.EVENT_READ, number)

@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 from resilient.protocol.model import LABEL_WORDS, StateCopy
 from resilient.protocol.node_memory.files import FLOCK, RegionFiles, has_file_limit
+from resilient.system_calls import memfd_create
 
 MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52
@@ -106,7 +107,7 @@ class NodeArenas(RegionFiles):
     @classmethod
     def create(cls, num_ranks: int = 1) -> NodeArenas:
         """Create the empty memory, in the agent. Each of so many ranks may leave an orphan."""
-        arenas = cls(os.memfd_create(_NAME, os.MFD_CLOEXEC))
+        arenas = cls(memfd_create(_NAME))
         if has_file_limit():
             arenas._add_files(_NAME, (range(its + 1, its + 2) for its in range(2 * num_ranks)))
         return arenas

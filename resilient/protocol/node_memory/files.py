@@ -22,6 +22,8 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import ClassVar
 
+from resilient.system_calls import memfd_create
+
 TABLE_BYTES = 3 << 17
 """The room for the table at the start of region 0. The directory follows."""
 
@@ -66,7 +68,7 @@ class RegionFiles:
         agent does so, and only once."""
         most = min(_MAX_FILES, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 4)
         for index, regions in enumerate(islice(groups, most)):
-            fd = self._further[regions.start] = os.memfd_create(name, os.MFD_CLOEXEC)
+            fd = self._further[regions.start] = memfd_create(name)
             entry = _ENTRY.pack(regions.start, regions.stop, os.getpid(), fd)
             os.pwrite(self.fd, entry, TABLE_BYTES + index * _ENTRY.size)
         self._paths = self._read_directory()

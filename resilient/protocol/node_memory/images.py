@@ -36,6 +36,7 @@ from resilient.protocol.model import LABEL_WORDS, StateCopy
 from resilient.protocol.node_memory.files import TABLE_BYTES, RegionFiles, has_file_limit
 from resilient.protocol.node_memory.ledger import LOOSE_SLOTS, MAX_SLOTS, NUM_WORDS, Ledger
 from resilient.protocol.setbacks import CopyInterval
+from resilient.system_calls import memfd_create
 
 SLOTS_PER_SHARD = 5
 MAX_SHARDS = MAX_SLOTS // SLOTS_PER_SHARD
@@ -186,7 +187,7 @@ class NodeMemory(RegionFiles):
         Args:
             num_ranks: the number of ranks whose slots get files of their own.
         """
-        fd = os.memfd_create(_NAME, os.MFD_CLOEXEC)
+        fd = memfd_create(_NAME)
         os.ftruncate(fd, TABLE_BYTES)
         groups = (range(slots.start + 1, slots.stop + 1) for slots in _slots_by_file(num_ranks))
         (memory := cls(fd))._add_files(_NAME, groups)

@@ -22,6 +22,7 @@ from resilient.protocol.node_memory.loose import Claim, LooseImages
 from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.parts import Part
 from resilient.state.small_state.record import num_sections_in
+from resilient.system_calls import memfd_create
 
 _ON_DISK = "/var/tmp"  # many systems keep /tmp in memory
 
@@ -77,7 +78,7 @@ class ImageHolder:
             OSError: neither the memory nor a disk has room.
         """
         if not parts:
-            return os.memfd_create("resilient-no-image"), HeldImage(0, [])
+            return memfd_create("resilient-no-image"), HeldImage(0, [])
         images = [PartImage(part) for part in parts]
         num_bytes = sum(image.padded_bytes for image in images)
         if (store := self._store) is not None:

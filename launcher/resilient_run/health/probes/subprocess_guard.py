@@ -10,12 +10,14 @@ an agent that is process 1 of a container reaps all processes that end.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import select
 import signal
 import sys
 
 NOT_STARTED = 127  # the exit code that a shell uses
+_PIDFD_OPEN = 434  # see resilient/system_calls.py, which this process cannot import
 
 
 def main(grace_s: float, command: list[str]) -> int:
@@ -41,7 +43,7 @@ def main(grace_s: float, command: list[str]) -> int:
     except OSError as error:
         print(error.strerror, file=sys.stderr)
         return NOT_STARTED
-    pidfd = os.pidfd_open(pid)
+    pidfd = ctypes.CDLL(None).syscall(*map(ctypes.c_long, (_PIDFD_OPEN, pid, 0)))
     if pidfd not in select.select([0, pidfd], [], [])[0] and grace_s:
         os.killpg(pid, signal.SIGTERM)
         select.select([pidfd], [], [], grace_s)
