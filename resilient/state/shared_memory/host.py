@@ -26,6 +26,8 @@ from contextlib import ExitStack, suppress
 from ctypes import c_int, c_int64, c_size_t, c_ulong, c_void_p
 from functools import partial
 from operator import attrgetter, methodcaller
+from types import SimpleNamespace
+from typing import Any
 from weakref import WeakSet
 
 import torch
@@ -36,6 +38,7 @@ from resilient.protocol.node_memory.arenas import TICKETS, NodeArenas
 from resilient.state.shared_memory import pinning
 from resilient.state.shared_memory.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.stderr import say
+from resilient.system_calls import memfd_create
 
 HOST = torch.device("cpu")
 
@@ -55,10 +58,10 @@ _libc.munmap.argtypes = c_void_p, c_size_t
 _libc.madvise.argtypes = c_void_p, c_size_t, c_int
 _libc.memcmp.argtypes = c_void_p, c_void_p, c_size_t
 _with_gil = ctypes.PyDLL(None, use_errno=True)
-_with_gil.memmove.restype, _with_gil.mremap.restype = None, ctypes.c_ssize_t
+_with_gil.mremap.restype = ctypes.c_ssize_t
 _with_gil.ioctl.argtypes = c_int, c_ulong, c_void_p
-_with_gil.memmove.argtypes = c_void_p, c_void_p, c_size_t
-_with_gil.mremap.argtypes = c_void_p, c_size_t, c_size_t, c_int, c_void_p
+_FIRST_ITEM: Any = SimpleNamespace(from_param=next)  # the argument is an iterator
+_with_gil.mremap.argtypes = c_void_p, c_size_t, c_size_t, c_int, _FIRST_ITEM
 
 
 class HostBlock(Block):
@@ -213,17 +216,24 @@ def _replace(pages: range, new: range) -> None:
     """Copy some pages to a new mapping, and put this mapping in their place.
 
     A thread that writes to the pages meanwhile waits until the descriptor is closed. If this thread
-    held the GIL, nobody could close it. So no Python code runs between the following four calls.
+    held the GIL, nobody could close it. So no Python code may run from the protection to the close.
+
+    Since Python 3.14, each call through ctypes begins with the audit hooks, which may be Python
+    code. So the pages are protected and copied while ctypes converts the last argument of `mremap`.
+    If the protection fails, this argument is -1, which `mremap` refuses.
     """
     _advise(pages, _MADV_POPULATE_READ)  # the kernel protects only the pages that exist
-    fd, size, call = _watch_writes(pages), len(pages), methodcaller("__call__")
+    size, call = len(pages), methodcaller("__call__")
+    source, target = _view_of(pages), _view_of(new)
+    fd = _watch_writes(pages)
     steps = (
         partial(_with_gil.ioctl, fd, _UFFDIO_WRITEPROTECT, struct.pack("3Q", pages.start, size, 1)),
-        partial(_with_gil.memmove, new.start, pages.start, size),
-        partial(_with_gil.mremap, new.start, size, size, _MREMAP_TO_FIXED, pages.start),
+        partial(target.__setitem__, slice(None), source),
+        partial(c_void_p, pages.start),
     )
-    until_result = partial(next, filter(None, map(call, steps)))  # an error, or the address
-    result, _ = map(call, (until_result, partial(_with_gil.close, fd)))
+    address = filter(None, map(call, steps))
+    move = partial(_with_gil.mremap, new.start, size, size, _MREMAP_TO_FIXED, address)
+    result, _ = map(call, (move, partial(os.close, fd)))
     _checked(result)
 
 
@@ -265,12 +275,15 @@ def _advise(pages: range, advice: int) -> None:
 
 def _write(fd: int, addresses: range, position: int) -> None:
     while addresses:
-        data = _AnyBytes.from_address(addresses.start)
-        num_bytes = os.pwrite(fd, memoryview(data)[: len(addresses)], position)
+        num_bytes = os.pwrite(fd, _view_of(addresses), position)
         addresses, position = addresses[num_bytes:], position + num_bytes
 
 
-_AnyBytes = ctypes.c_char * (1 << 30)
+_AnyBytes = ctypes.c_char * (1 << 48)
+
+
+def _view_of(addresses: range) -> memoryview:
+    return memoryview(_AnyBytes.from_address(addresses.start)).cast("B")[: len(addresses)]
 
 
 def _checked(result: int) -> int:
@@ -367,7 +380,7 @@ class _Forks:
         self.drop_copy()
         if sum(len(block.shared) for block in self._passing) > free_memory_bytes():
             raise OSError("there is not enough memory")
-        self._copy = os.memfd_create("resilient-fork", os.MFD_CLOEXEC)
+        self._copy = memfd_create("resilient-fork")
         for chunk, position in self._chunks():
             _write(self._copy, chunk, position)
 

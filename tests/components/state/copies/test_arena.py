@@ -6,7 +6,9 @@ import ctypes
 import os
 import resource
 import signal
+import sys
 import threading
+import time
 import traceback
 import weakref
 from collections.abc import Callable
@@ -264,6 +266,8 @@ def test_no_write_of_another_thread_is_lost(node, holds_gil):
                     large.add_(1)
                 counts.append(1)
 
+        # An audit hook, such as that of filelock, may give the GIL to the other thread.
+        sys.addaudithook(lambda event, _: event == "ctypes.call_function" and time.sleep(0))
         (thread := threading.Thread(target=write)).start()
         wait_until(lambda: counts, "the thread writes")
         for _ in range(5):
