@@ -190,8 +190,8 @@ PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
 CUDA_BUILD = $(GPU_TORCH),!=$(GPU_TORCH)+cpu
 
 CHECK_PYTHON = \
-  $(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 14))' 2>/dev/null || \
-    { echo '$(PYTHON) is not Python 3.10 to 3.13: choose one, as in `make PYTHON=python3.13 $(MAKECMDGOALS)`.' >&2; exit 1; }; \
+  $(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))' 2>/dev/null || \
+    { echo '$(PYTHON) is not Python 3.10 to 3.14: choose one, as in `make PYTHON=python3.14 $(MAKECMDGOALS)`.' >&2; exit 1; }; \
   $(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || \
     { echo "$(PYTHON) lacks python3-venv: run \`apt-get install $$($(PYTHON) -V | sed -E 's/P(ython) (3.[0-9]+).*/p\1\2/')-venv\`." >&2; exit 1; }
 

@@ -23,7 +23,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.11", "3.12", "3.13"]
+        python: ["3.10", "3.11", "3.12", "3.13", "3.14"]
         torch: ["2.13.0", "2.14.1", "2.15.0"]
         exclude:
           - {python: "3.10", torch: "2.15.0"} # this torch has no build for this Python

@@ -28,7 +28,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import cache_from_source, decode_source, spec_from_file_location
-from multiprocessing import spawn
+from multiprocessing import spawn, util
 from typing import Any
 
 from resilient.code import shelf as tables
@@ -193,6 +193,7 @@ class ProcessCode:
                 patch(sys, "excepthook", lambda _: traceback.print_exception)
             patch(linecache, "updatecache", around(self._read_lines))
             patch(spawn, "get_preparation_data", around(self._prepare_child))
+            patch(util, "spawnv_passfds", around(self._start_program))
             is_usual = PathFinder in sys.meta_path
             sys.meta_path.insert(sys.meta_path.index(PathFinder) if is_usual else 0, self)
         self.digest, self._version = digest, version
@@ -375,22 +376,32 @@ class ProcessCode:
 
     def _prepare_child(self, below: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Give the version to a process that `multiprocessing` starts in a fresh interpreter."""
-        data = below(*args, **kwargs)
-        own = self._shelf.paths, self._folders.base, self.digest, self._package
-        return {**data, "resilient": _ChildStart(*own)}
+        start = ChildStart(_begin_in_child, *self._arguments_of_child())
+        return {**below(*args, **kwargs), "resilient": start}
+
+    def _start_program(self, below: Any, path: Any, command: Sequence[Any], fds: Any) -> Any:
+        """Give the version to a fork server, which imports the script before it has a child."""
+        begin = f"from {__name__} import CODE; CODE.begin{self._arguments_of_child()!a}; "
+        words = list(command)
+        if "-c" in words and "multiprocessing.forkserver" in words[index := words.index("-c") + 1]:
+            words[index] = begin + words[index]
+        return below(path, words, fds)
+
+    def _arguments_of_child(self) -> tuple[Any, ...]:
+        return self._shelf.paths, self._folders.base, self.digest, self._package
 
 
 CODE = ProcessCode()
 
 
-class _ChildStart:
-    """An argument for a child process, which calls `_begin_in_child` before the script runs."""
+class ChildStart:
+    """An argument for a child process, which calls a function there when it is unpickled."""
 
-    def __init__(self, *arguments: Any) -> None:
-        self._arguments = arguments
+    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
+        self._call = function, arguments
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _begin_in_child, self._arguments
+        return self._call
 
 
 def _begin_in_child(*arguments: Any) -> None:

@@ -460,12 +460,22 @@ def _init_data_worker(
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
         if os.getppid() != parent_pid:
             os._exit(1)
+    else:
+        threading.Thread(target=_end_with_rank, daemon=True).start()
     info: Any = get_worker_info()
     loading: Loading = info.dataset
     object.__setattr__(info, "dataset", loading.dataset)  # the object is frozen
     if of_script is not None:
         of_script(worker_id)
     loading.begin()
+
+
+def _end_with_rank() -> None:
+    """Wait for the end of the rank. Torch would only notice the end of a fork server, which in turn
+    waits for the data workers."""
+    if (rank := multiprocessing.parent_process()) is not None:
+        rank.join()
+        os._exit(1)
 
 
 # ---------------------------------------------------------------- persistent data workers

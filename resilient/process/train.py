@@ -45,7 +45,15 @@ from resilient.loop.injector import Injector
 from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
 from resilient.outages import outage_of
-from resilient.process import failure, heap, idle_rank_transfer, new_process, preamble, unseeded
+from resilient.process import (
+    children,
+    failure,
+    heap,
+    idle_rank_transfer,
+    new_process,
+    preamble,
+    unseeded,
+)
 from resilient.process.agent_client import AgentClient
 from resilient.process.rehearsal import Rehearsed, rehearse
 from resilient.process.watcher import Watcher
@@ -155,6 +163,7 @@ def train(
 
     @functools.wraps(fn)
     def main(*args: Any, **kwargs: Any) -> Any:
+        children.check_guard()
         calls.append(None)
         preamble.end()
         CODE.reach_train_function()

@@ -19,6 +19,8 @@ from resilient.protocol.model import Config
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
 CODE_VERSION = "RESILIENT_CODE_VERSION"
 """The variable with `StartWorker.code`. A new process of the same worker may get another one."""
+PID_MARK = "process-"
+"""A process of a worker creates a file with this prefix and its pid in `Handover.directory`."""
 GIVEN_UP = ".given-up-after"
 """A file in the checkpoint directory with the step to which a roll-back has returned. It exists
 until the bucket has given up its newer checkpoints, too."""

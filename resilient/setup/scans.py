@@ -72,7 +72,8 @@ def is_opaque(kind: type) -> bool:
     bases = [vars(base) for base in kind.__mro__ if base not in _TRANSPARENT]
     is_native = any(type(names.get("__new__")) is BuiltinFunctionType for names in bases)
     has_attributes = kind.__dictoffset__ or any("__slots__" in names for names in bases)
-    return is_native or not has_attributes or issubclass(kind, _OF_THREADS)
+    # Since Python 3.14, most classes of files have no `__new__` of their own.
+    return is_native or not has_attributes or issubclass(kind, (io.IOBase, *_OF_THREADS))
 
 
 def is_handled_elsewhere(kind: type) -> bool:

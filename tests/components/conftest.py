@@ -1,14 +1,20 @@
-"""A fixture that several folders turn on. It is defined here, because it must run only once."""
+"""Fixtures for the data workers. They are defined here, because they must run only once."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from multiprocessing import process
+from multiprocessing import process, set_start_method
 
 import pytest
 
 from resilient_run.zygote import scratch
+
+
+@pytest.fixture(scope="session", autouse=True)
+def forked_data_workers() -> None:
+    """These tests give local classes to data workers, and cannot wait for imports of torch."""
+    set_start_method("fork", force=True)
 
 
 @pytest.fixture(scope="session")
@@ -21,7 +27,7 @@ def nothing_left_of_data_workers() -> Iterator[None]:
     os.register_at_fork(after_in_child=scratch.note_this_process)
     yield
     # Without the mark of this process, the end of the process is not waited for.
-    os.unlink(f"{scratch._of_this_worker}/{scratch._MARK}{os.getpid()}")
+    os.unlink(f"{scratch._of_this_worker}/{scratch.PID_MARK}{os.getpid()}")
     scratch._of_this_worker = ""
     process.current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]
     scratch.remove(directory)

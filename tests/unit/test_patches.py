@@ -92,7 +92,10 @@ INTERVENTIONS = re.compile(
 def modules_of_a_rank() -> dict[str, Path]:
     package = ROOT / "resilient"
     found = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
-    return found | {"zygote/bootstrap.py": ROOT / "launcher/resilient_run/zygote/bootstrap.py"}
+    return found | {
+        "zygote/bootstrap.py": ROOT / "launcher/resilient_run/zygote/bootstrap.py",
+        "launch/by_value.py": ROOT / "launcher/resilient_run/commands/launch/by_value.py",
+    }
 
 
 def calls_in(text: str) -> list[ast.Call]:

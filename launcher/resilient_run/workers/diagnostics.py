@@ -41,9 +41,14 @@ def is_stopped(pid: int | None) -> bool:
 
 
 def has_stopped_child(pid: int | None) -> bool:
-    """Return whether a signal has stopped a descendant. A fork server is between a rank and its
-    data workers."""
-    return any(is_stopped(child) or has_stopped_child(child) for child in children(pid))
+    """Return whether a signal has stopped a descendant."""
+    return any(map(is_stopped, descendants(pid)))
+
+
+def descendants(pid: int | None) -> list[int]:
+    """Return the children and their descendants. A fork server is between a rank and its data
+    workers."""
+    return [its for child in children(pid) for its in (child, *descendants(child))]
 
 
 def children(pid: int | None) -> list[int]:

@@ -124,10 +124,10 @@ async def _unfinished_collectives(
 async def _in_data_process(process: WorkerProcess, rank: int) -> RankStack | None:
     """Return where a process of the data loader is that runs code of the user, or None.
 
-    These processes have inherited the signal handler, and the file. They write one after another.
+    These processes have the signal handler and the file of their rank. They write in turn.
     """
     path = process.logs.stacks
-    for pid in diagnostics.children(process.pid):
+    for pid in diagnostics.descendants(process.pid):
         if diagnostics.describe_state(pid) or not _handles_signal(pid):
             continue
         was = size(path)

@@ -122,6 +122,8 @@ def _watch_preamble(handover: startup.Handover) -> None:
 
 def _set_up_observation(handover: startup.Handover) -> None:
     """Install the handlers, and leave the completed handover for `@resilient.train`."""
+    from resilient.process import children
+
     if handover.continuation:
         from resilient.process.new_process import outlast_stop_signals
 
@@ -133,6 +135,7 @@ def _set_up_observation(handover: startup.Handover) -> None:
     _end_children_with_worker()
     if not scratch.use_in_this_process(handover.directory):
         handover = replace(handover, directory="")
+    children.begin(handover.directory, OF_A_RANK, handover.stacks_fd, STACKS_SIGNAL)
     os.environ.update(startup.as_variable(handover))
 
 
@@ -360,7 +363,8 @@ def _new_main(path: str, loader: Any, spec: importlib.machinery.ModuleSpec | Non
     module.__cached__ = None if spec is None else spec.cached
     module.__package__ = None if spec is None else spec.parent
     module.__builtins__ = sys.modules["builtins"]
-    module.__annotations__ = {}
+    if sys.version_info < (3, 14):  # later, it would hide the annotations of the script
+        module.__annotations__ = {}
     # This function runs in the globals of the old module, so they must stay alive.
     _replaced_main.append(sys.modules["__main__"])
     sys.modules["__main__"] = module

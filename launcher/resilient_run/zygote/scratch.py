@@ -1,15 +1,17 @@
 """The temporary directory of a job, and the removal of what killed processes have left behind.
 
 A process usually removes its temporary files when it ends, but a killed process cannot. There are
-two kinds of such files:
+three kinds of such files:
 
 * multiprocessing creates a temporary directory in every process that needs a socket, such as a
   data-loader worker. So each worker gets its own directory inside that of the job, and all
-  processes that it forks use it.
+  processes that it starts use it.
 * torch creates a file in /dev/shm for each tensor that a process sends to another one. It unlinks
   the file as soon as the memory is allocated. If the process is killed in between, this memory is
   never freed. The name of the file has the pid of the process. So every process of a worker notes
   its pid in the directory of the worker.
+* Unless it forks the worker, multiprocessing keeps a file in /dev/shm for each lock. Its process
+  that would remove them is killed with the worker. So these files get the pid in their names, too.
 
 The zygote creates the directory of the job and removes it at the end. The agent removes the
 directory of a worker shortly after its end. If both are killed at once, the next job of the same
@@ -24,19 +26,20 @@ import os
 import re
 import secrets
 import shutil
+import stat
 import tempfile
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 
+from resilient.protocol.startup import PID_MARK
 from resilient_run.workers import diagnostics
 
 # The path of a Unix socket may not be longer.
 MAX_PATH_BYTES = 107 - len("/12345/listener-xxxxxxxx")
 _JOB = re.compile(r"resilient-\d+-[0-9a-f]{8}")
-_MARK = "process-"
 _SHARED_MEMORY = "/dev/shm"
-_PREFIXES = "torch_{}_", "ldshm_{}_", "ldw_{:x}_"
+_PREFIXES = "torch_{}_", "ldshm_{}_", "ldw_{:x}_", "sem.mp-{}-"
 _WAIT_DEAD_S = 1.0
 _UNLOCKED_S = 1.0
 """More than the time between making a directory and locking it."""
@@ -127,11 +130,22 @@ def use_in_this_process(path: str) -> bool:
         os.makedirs(path, 0o700, exist_ok=True)
     except OSError:
         return False
-    # multiprocessing.util.get_temp_dir uses this value, and child processes inherit it.
-    multiprocessing.current_process()._config["tempdir"] = path  # type: ignore[attr-defined]
+    _remove_of_last_process(path)
+    # multiprocessing names its files after these values, and child processes inherit them.
+    config = multiprocessing.current_process()._config  # type: ignore[attr-defined]
+    config.update(tempdir=path, semprefix=f"/mp-{os.getpid()}")
     _of_this_worker = path
     note_this_process()
     return True
+
+
+def _remove_of_last_process(path: str) -> None:
+    """Remove the sockets and the shared memory that this worker has had in its last process."""
+    _free_shared_memory(pid for pid in _pids_in(path) if not _is_alive(pid))
+    for name in _names_in(path):
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.lstat(file := os.path.join(path, name)).st_mode):
+                os.unlink(file)
 
 
 def note_this_process() -> None:
@@ -139,7 +153,7 @@ def note_this_process() -> None:
     if _of_this_worker:
         flags = os.O_CREAT | os.O_WRONLY | os.O_CLOEXEC
         try:
-            os.close(os.open(f"{_of_this_worker}/{_MARK}{os.getpid()}", flags, 0o600))
+            os.close(os.open(f"{_of_this_worker}/{PID_MARK}{os.getpid()}", flags, 0o600))
         except OSError:
             pass
 
@@ -177,7 +191,7 @@ def _names_in(path: str) -> list[str]:
 
 
 def _pids_in(path: str) -> set[int]:
-    marks = [n.removeprefix(_MARK) for n in _names_in(path) if n.startswith(_MARK)]
+    marks = [n.removeprefix(PID_MARK) for n in _names_in(path) if n.startswith(PID_MARK)]
     return {int(mark) for mark in marks if mark.isdigit()}
 
 

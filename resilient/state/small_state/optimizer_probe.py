@@ -22,6 +22,9 @@ from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.walk import CODE, PLATFORM, elements_of, variables_of
 from resilient.torch_private.tensors import state_dict_hooks
 
+# Python fills these by itself. Since 3.14, it computes annotations when they are first read.
+_OF_PYTHON = "__builtins__", "__warningregistry__", "__annotations__", "__annotations_cache__"
+
 
 def _is_followed(module: Any) -> bool:
     """Return whether the code of the module with this name may have state of an optimizer."""
@@ -135,7 +138,7 @@ class OptimizerProbe:
         for path, holder, names in self._places:
             variables = holder if type(holder) is dict else variables_of(holder)
             for name in variables if names is None else variables.keys() & names:
-                if name in ("__builtins__", "__warningregistry__"):
+                if name in _OF_PYTHON:
                     continue
                 key = f"{path}.{name}"
                 while found.setdefault(key, variables[name]) is not variables[name]:

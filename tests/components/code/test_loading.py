@@ -82,14 +82,16 @@ def test_a_stale_compiled_file_is_not_used(tmp_path):
     assert node.run("import recipe; print(recipe.f())") == "new"
 
 
-def test_a_spawned_process_gets_the_kept_script_and_modules(tmp_path):
+@pytest.mark.parametrize("method", ["spawn", "forkserver"])
+def test_a_fresh_interpreter_gets_the_kept_script_and_modules(tmp_path, method):
     node = Node(tmp_path)
     node.write({"main.py": "import recipe; print(recipe.f())", "recipe.py": OLD})
     training = f"""
 import multiprocessing
 __file__ = os.path.abspath('main.py')
 os.unlink('main.py'); Path('recipe.py').write_text({NEW!r})
-multiprocessing.get_context('spawn').Process(target=int).start()"""
+multiprocessing.set_forkserver_preload(['__main__', 'recipe'])
+multiprocessing.get_context({method!r}).Process(target=int).start()"""
     assert node.run("", training) == "old"
 
 

@@ -545,13 +545,15 @@ def test_no_descriptors_threads_or_processes_are_left_behind():
 
 
 @pytest.mark.slow
-def test_data_workers_die_with_their_rank():
+@pytest.mark.parametrize("method", ["fork", "forkserver"])
+def test_data_workers_die_with_their_rank(method):
     script = textwrap.dedent(
-        """
-        import signal
+        f"""
+        import multiprocessing, signal
+        multiprocessing.set_start_method({method!r})
         from tests.components.data.loaders import make_loader
         loader = make_loader(range(64), 8, num_workers=2, persistent_workers=True)
-        next(iter(loader))
+        list(loader)
         print(*(its.pid for its in loader.source._workers._stream._workers), flush=True)
         signal.pause()
         """
@@ -585,7 +587,8 @@ def test_samples_of_any_kind_are_compared(dtype):
 
 
 PATIENT = """
-import signal, time, torch.utils.data._utils
+import multiprocessing, signal, time, torch.utils.data._utils
+multiprocessing.set_start_method("fork")
 torch.utils.data._utils.MP_STATUS_CHECK_INTERVAL = 1000.0
 def hang():
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -22,5 +22,6 @@ def main(job, out, name, layout, *faults):
     record(all_rows()[name], job, Path(out), layout, faults)
 
 
-watch_optimizers()
-main(*sys.argv[1:])
+if __name__ == "__main__":
+    watch_optimizers()
+    main(*sys.argv[1:])

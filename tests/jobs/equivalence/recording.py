@@ -7,6 +7,7 @@ not depend on what a recovery restores.
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import signal
 from collections.abc import Sequence
@@ -94,6 +95,9 @@ def record(row: Row, job: Any, out: Path, layout: str, faults: Sequence[str] = (
     """Run the script of a row, and save the final state of the objects that it returns."""
     global _current
     _current = _Recording(job, out, layout, faults)
+    # A fork server would import torch again in each job. So only some rows ask for one.
+    multiprocessing.set_start_method("fork", force=True)
+    multiprocessing.set_forkserver_preload(["__main__", row.script.__module__])
     torch.manual_seed(0)
     torch.save(_state_of(row.script(job)), out / f"final-{job.rank}.pt")
 

@@ -948,6 +948,13 @@ def generator(job):
     return fit(job, DDP(net(nn.Dropout(0.3))), loader)
 
 
+@row("rank=1,step=17", differs_on_fewer=RANDOM)
+def workers_of_a_fork_server(job):
+    """This is the default since Python 3.14. Each data worker gets a pickled copy of the data."""
+    options = {"num_workers": 2, "multiprocessing_context": "forkserver"}
+    return fit(job, DDP(net(nn.Dropout(0.3))), job.loader(Noisy(), 4, shuffle=True, **options))
+
+
 class Noisy(Points):
     def input_of(self, index):
         return self.inputs[index] + 0.1 * torch.randn(6) + 0.1 * random.random()

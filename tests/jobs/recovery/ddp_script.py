@@ -232,4 +232,5 @@ def main(job: resilient.Job) -> int:
 
 
 DATA = Data()
-assert main() == int(os.environ["RANK"])
+if __name__ == "__main__":
+    assert main() == int(os.environ["RANK"])

@@ -153,4 +153,5 @@ def main(job: resilient.Job) -> None:
     torch.save(state, ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -166,6 +166,7 @@ def main(job: resilient.Job) -> None:
     (ARGS.out / f"returned-{job.rank}-{os.getpid()}").touch()
 
 
-main()
-with open(ARGS.out / "after-main.txt", "a") as after:
-    after.write(f"{os.getpid()} {dist.is_initialized()}\n")
+if __name__ == "__main__":
+    main()
+    with open(ARGS.out / "after-main.txt", "a") as after:
+        after.write(f"{os.getpid()} {dist.is_initialized()}\n")

@@ -5,6 +5,7 @@ CUDA context. So the call is written to a file, and a new `resilient-run` runs i
 
     local.py      `launch`, which runs one `resilient-run` and waits for its end
     __main__.py   the script of this job
+    by_value.py   sends the classes of the caller on to data workers
     on_ray.py     `launch_on_ray`, which does the same in one Ray task for each node
 
 The pickled files lie in a directory that only the user can open. Only processes of the same node

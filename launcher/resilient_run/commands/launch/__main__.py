@@ -9,6 +9,9 @@ from pathlib import Path
 
 import cloudpickle
 
+from resilient_run.commands.launch import by_value
+
+by_value.begin()
 directory = Path(os.environ["RESILIENT_CALL"])
 try:
     function, args = pickle.loads((directory / "call").read_bytes())

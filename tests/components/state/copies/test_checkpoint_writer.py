@@ -392,6 +392,8 @@ UNPICKLES_OWN_DATA = {
     "resilient/data/processes.py": 1,  # batches, which this process's own data workers have pickled
     # It loads what the caller has written to its private directory.
     "launcher/resilient_run/commands/launch/__main__.py": 1,
+    # It loads the classes that a rank and its own data workers send to each other.
+    "launcher/resilient_run/commands/launch/by_value.py": 1,
     # It loads what the ranks of this node have written to that directory.
     "launcher/resilient_run/commands/launch/local.py": 2,
     # It loads what torch has pickled in the same process.

@@ -80,6 +80,31 @@ def test_the_program_of_the_page_returns_the_model_of_plain_torch(start: Start, 
     torch.testing.assert_close(torch.load(tmp_path / "net.pt", weights_only=True), net.state_dict())
 
 
+WITH_FORK_SERVER = """
+import collections, torch, resilient
+
+Batch = collections.namedtuple("Batch", "values")
+
+class Squares(torch.utils.data.Dataset):
+    def __len__(self):
+        return 3
+    def __getitem__(self, index):
+        return index**2
+
+def load():
+    options = {"collate_fn": lambda values: Batch(values), "multiprocessing_context": "forkserver"}
+    (batch,) = torch.utils.data.DataLoader(Squares(), 3, num_workers=1, **options)
+    return type(batch) is Batch and batch
+
+print(resilient.launch(load))
+"""
+
+
+@pytest.mark.slow
+def test_the_classes_of_the_caller_reach_the_data_workers_of_a_fork_server(start: Start):
+    assert "Batch(values=[0, 1, 4])" in start(WITH_FORK_SERVER).wait_output()
+
+
 FAILING = """
 import os, threading, torch, resilient
 

@@ -36,7 +36,8 @@ def main():
         optimizer.step()
         optimizer.zero_grad()
 
-main()
+if __name__ == "__main__":
+    main()
 """
 MANAGED = """
 import os, torch, resilient

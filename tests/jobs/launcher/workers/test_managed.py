@@ -458,7 +458,8 @@ def main(job):
             model(x).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
-main()
+if __name__ == "__main__":
+    main()
 """
 
 

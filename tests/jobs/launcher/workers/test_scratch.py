@@ -22,7 +22,6 @@ from tests.support.waiting import ENDLESS_S, wait_until
 
 MANAGED = """
 import time, torch, resilient
-print("imported", flush=True)
 data = torch.utils.data.TensorDataset(torch.randn(64, 4096))
 @resilient.train
 def main(job):
@@ -35,14 +34,16 @@ def main(job):
             net(inputs).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
-main()
+if __name__ == "__main__":
+    print("imported", flush=True)
+    main()
 """
 
 UNMODIFIED = """
 import torch
-print("imported", flush=True)
 data = torch.utils.data.TensorDataset(torch.randn(64, 4096))
 if __name__ == '__main__':
+    print("imported", flush=True)
     loader = torch.utils.data.DataLoader(data, batch_size=8, num_workers=2, persistent_workers=True)
     while True:
         for batch in loader:
@@ -60,7 +61,7 @@ def temporary() -> Iterator[Path]:
 
 def left_in_shared_memory(pids: Collection[int]) -> list[str]:
     assert pids
-    mine = tuple(f"torch_{pid}_" for pid in pids)
+    mine = tuple(prefix for pid in pids for prefix in (f"torch_{pid}_", f"sem.mp-{pid}-"))
     return [name for name in os.listdir("/dev/shm") if name.startswith(mine)]
 
 
@@ -68,7 +69,7 @@ def wait_data_workers(run: Run, temporary: Path, num_ranks: int) -> Path:
     """Wait until data workers of each rank have sent something. Return the job's directory."""
 
     def ranks() -> set[Path]:
-        return {socket.parent for socket in temporary.glob("resilient-*/*/listener-*")}
+        return {path.parent for path in temporary.glob("resilient-*/*/*") if path.is_socket()}
 
     run.wait_line("imported", num_ranks)  # this alone takes long where each rank imports torch
     wait_until(lambda: len(ranks()) == num_ranks, "data workers have sockets", run._seen)

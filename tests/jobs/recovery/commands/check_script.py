@@ -131,5 +131,6 @@ def main(job):
 
 if "fsdp" in HABITS:
     import torch.distributed.fsdp
-main()
-raise AssertionError("the check must not run the code after the training")
+if __name__ == "__main__":
+    main()
+    raise AssertionError("the check must not run the code after the training")

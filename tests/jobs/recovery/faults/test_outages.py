@@ -60,8 +60,9 @@ def main(job):
     if job.rank == 0:
         print("weight", model.module.weight.item(), flush=True)
 
-read("preamble")
-main()
+if __name__ == "__main__":
+    read("preamble")
+    main()
 """
 WAITING = "waiting for the end of an outage"
 ONLY_IN_PROCESSES = "--new-processes", "--spares=0", "--arena=no", "--memory-checkpoint-every=0"

@@ -89,7 +89,8 @@ def stop_data_worker(job, model):
         os.kill(os.getpid(), signal.SIGSTOP)
 
     if job.rank == 0:
-        list(torch.utils.data.DataLoader([0], num_workers=1, worker_init_fn=stop))
+        options = {"worker_init_fn": stop, "multiprocessing_context": "fork"}
+        list(torch.utils.data.DataLoader([0], num_workers=1, **options))
 
 
 def validate(job, model):

@@ -147,4 +147,5 @@ def main(job: resilient.Job) -> None:
     torch.save({"net": model.state_dict()}, ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()

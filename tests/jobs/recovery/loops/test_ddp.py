@@ -218,7 +218,7 @@ def main(job):
     layer = torch.nn.Linear(4, 1).to(job.device)
     trainer = Trainer(torch.nn.parallel.DistributedDataParallel(layer))
     optimizer = torch.optim.SGD(trainer.model.parameters(), lr=0.1)
-    loader = job.loader(Samples(), 2, num_workers=1)
+    loader = job.loader(Samples(), 2, num_workers=1, multiprocessing_context="fork")
     job.protect(model=trainer.model, optimizer=optimizer, loader=loader)
     for epoch in job.epochs(1):
         for x in loader:

@@ -109,10 +109,11 @@ def train_in_resilient(variant: str) -> None:
     main()
 
 
-if ARGS.torchrun:
-    dist.init_process_group("gloo")
-    for name in ARGS.variants:
-        train_in_plain_torch(name)
-    dist.barrier()
-else:
-    train_in_resilient(*ARGS.variants)
+if __name__ == "__main__":
+    if ARGS.torchrun:
+        dist.init_process_group("gloo")
+        for name in ARGS.variants:
+            train_in_plain_torch(name)
+        dist.barrier()
+    else:
+        train_in_resilient(*ARGS.variants)

@@ -212,4 +212,5 @@ parser.add_argument("--settings", type=json.loads, default={})
 parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--torchrun", action="store_true")
 ARGS = parser.parse_args()
-run_with_torch() if ARGS.torchrun else main(bytes_read())
+if __name__ == "__main__":
+    run_with_torch() if ARGS.torchrun else main(bytes_read())

@@ -110,4 +110,5 @@ def main(job: resilient.Job) -> None:
     torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()
