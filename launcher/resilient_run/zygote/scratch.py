@@ -39,7 +39,7 @@ from resilient_run.workers import diagnostics
 MAX_PATH_BYTES = 107 - len("/12345/listener-xxxxxxxx")
 _JOB = re.compile(r"resilient-\d+-[0-9a-f]{8}")
 _SHARED_MEMORY = "/dev/shm"
-_PREFIXES = "torch_{}_", "ldshm_{}_", "ldw_{:x}_", "sem.mp-{}-"
+_PREFIXES = "torch_{}_", "ldshm_{}_", "ldw_{:x}_", "sem.mp-{}-", "sem.loky-{}-"
 _WAIT_DEAD_S = 1.0
 _UNLOCKED_S = 1.0
 """More than the time between making a directory and locking it."""
@@ -201,7 +201,8 @@ def _is_alive(pid: int) -> bool:
 
 def _free_shared_memory(pids: Iterable[int]) -> None:
     """Delete the files that these processes have left in /dev/shm. torch names them
-    torch_PID_NUMBER, and litdata does the same with its prefixes."""
+    torch_PID_NUMBER, and litdata does the same with its prefixes. The import of joblib gives
+    the locks of multiprocessing the prefix of loky."""
     mine = tuple(prefix.format(pid) for pid in pids for prefix in _PREFIXES)
     for name in _names_in(_SHARED_MEMORY) if mine else ():
         if name.startswith(mine):

@@ -459,6 +459,8 @@ def main(job):
             optimizer.step()
             optimizer.zero_grad()
 if __name__ == "__main__":
+    # A fork server imports this script now, and not within the short hang timeout.
+    torch.multiprocessing.Process(target=int).start()
     main()
 """
 

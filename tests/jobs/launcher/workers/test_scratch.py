@@ -61,7 +61,8 @@ def temporary() -> Iterator[Path]:
 
 def left_in_shared_memory(pids: Collection[int]) -> list[str]:
     assert pids
-    mine = tuple(prefix for pid in pids for prefix in (f"torch_{pid}_", f"sem.mp-{pid}-"))
+    prefixes = "torch_{}_", "sem.mp-{}-", "sem.loky-{}-"
+    mine = tuple(prefix.format(pid) for pid in pids for prefix in prefixes)
     return [name for name in os.listdir("/dev/shm") if name.startswith(mine)]
 
 
