@@ -30,6 +30,7 @@ from resilient.code.loading import ChildStart
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.protocol.startup import PID_MARK
+from resilient.stderr import say
 
 _DIRECTORY = "RESILIENT_WORKER_DIRECTORY"
 """The variable with the temporary directory of the worker."""
@@ -78,7 +79,8 @@ def check_guard() -> None:
     """
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         _note(_UNGUARDED)
-        sys.exit(f"resilient: {_NEEDS_GUARD}")
+        say(_NEEDS_GUARD)  # a child of a fork server would not print the text of an exit
+        sys.exit(2)
 
 
 def _begin_in_child(variables: dict[str, str], stacks: str, stacks_signal: int) -> None:
