@@ -12,11 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
-from operator import length_hint
+from itertools import product
+from operator import getitem, length_hint
 from typing import Any
 
 import deepspeed
 import torch
+import torch.distributed as dist
 from deepspeed.ops.adam import DeepSpeedCPUAdam
 from deepspeed.runtime.utils import all_gather_dp_groups
 from torch import Tensor, nn
@@ -30,6 +32,7 @@ from resilient.adapter import (
     Replicated,
     Shard,
     around,
+    note_untested,
     patch,
     require,
 )
@@ -38,6 +41,7 @@ from resilient.frameworks.names import DEEPSPEED, require_release
 
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 _OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+_OPTIMIZERS = ("DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3")
 
 
 class DeepSpeedSupport(Adapter):
@@ -110,8 +114,9 @@ class EngineShard(Shard):
         if self._divides_weights:
             shares = self._zero.fp16_partitioned_groups_flat
         else:
-            rank = self._engine.global_rank
-            shares = [by_rank[rank] for by_rank in self._zero.parallel_partitioned_bit16_groups]
+            # Experts are divided among fewer ranks than the other parameters.
+            ranks = map(dist.get_rank, self._zero.real_dp_process_group)
+            shares = list(map(getitem, self._zero.parallel_partitioned_bit16_groups, ranks))
         return {f"weights.{index}": share for index, share in enumerate(shares)}
 
     def derived(self) -> Iterable[Tensor]:
@@ -122,7 +127,7 @@ class EngineShard(Shard):
     def restored(self) -> None:
         zero = self._zero
         if isinstance(zero.optimizer, DeepSpeedCPUAdam):
-            _count_steps(zero.optimizer)
+            _count_steps(zero.optimizer, self._view)
         if self._divides_weights:
             zero._partition_all_parameters()  # a gathered parameter would keep its first values
             if zero.persistent_parameters:
@@ -151,15 +156,17 @@ class EngineShard(Shard):
         vars(self._zero.loss_scaler).update(state["scaler"])
 
 
-def _count_steps(adam: Any) -> None:
+def _count_steps(adam: Any, view: OptimizerView) -> None:
     """Make the restored number of steps with one element that belongs to no model.
 
     The C++ code keeps the powers of the betas as running products. After a jump in the step, it
-    would compute them with `pow`, which rounds differently.
+    would compute them with `pow`, which rounds differently. Older releases also use `pow` from the
+    second partition of a step on, so each step has a call for each partition.
     """
     num_steps = max((int(its.get("step", 0)) for its in adam.state.values()), default=0)
-    betas, tensors = adam.param_groups[-1]["betas"], torch.zeros(4, 1, device="cpu").unbind()
-    for step in range(1, num_steps + 1):
+    calls = [group["betas"] for group in view.param_groups for _ in group["params"][:2]]
+    tensors = torch.zeros(4, 1, device="cpu").unbind()
+    for step, betas in product(range(1, num_steps + 1), calls):
         adam.ds_opt_adam.adam_update(adam.opt_id, step, 0.0, *betas, 1.0, 0.0, True, *tensors)
 
 
@@ -178,42 +185,87 @@ class _OwnScheduler(Replicated):
 
 
 def _check_engine(engine: Any) -> None:
-    """Raise ConfigError if the engine has state that the shard would lack, or that is untested."""
+    """Raise ConfigError if the engine has state or communication that the job cannot see."""
     require_release("deepspeed")
     require(DEEPSPEED)
     zero, config = engine.optimizer, engine._config.zero_config
-    if not type(zero).__name__.startswith("DeepSpeedZeroOptimizer"):
+    if {its.__name__ for its in type(zero).__mro__}.isdisjoint(_OPTIMIZERS):
         raise ConfigError(
-            "a protected engine of DeepSpeed needs an optimizer with ZeRO: set "
+            "the job finds the master weights of DeepSpeed only in an optimizer with ZeRO: set "
             "zero_optimization.stage to 1, 2 or 3, and remove data_types.grad_accum_dtype"
         )
     offloads = [its for its in (config.offload_optimizer, config.offload_param) if its is not None]
     if any(its.device == "nvme" for its in offloads):
         raise ConfigError(
             "DeepSpeed offloads its state to NVMe, where a recovery cannot reach it: set the "
-            'device of offload_optimizer to "cpu", or remove @resilient.train'
+            'device of offload_param and offload_optimizer to "cpu", or remove @resilient.train'
+        )
+    risks = _risks_of_zero(zero, config) | _risks_of_engine(engine)
+    for reason in filter(risks.get, risks):
+        raise ConfigError(
+            f"DeepSpeed cannot recover with {reason}: turn it off, or remove @resilient.train and "
+            "use --max-restarts"
         )
     untested = {
-        "offload_param": config.offload_param and config.offload_param.device != "none",
-        "offload_optimizer.ratio": config.offload_optimizer and config.offload_optimizer.ratio < 1,
-        "zenflow": engine.zenflow,
-        "zero_hpz_partition_size": config.zero_hpz_partition_size > 1,
-        "torch_autocast with float16": zero.torch_autocast_gradscaler,
-        "Muon": "muon" in type(zero.optimizer).__name__.lower(),
-        "data_efficiency": engine.data_efficiency_enabled(),
-        "quantization": _is_quantized(engine),
         "experts": engine.has_moe_layers,
-        "model parallelism": engine.dp_world_size != engine.world_size or engine.mpu is not None,
+        "quantization": _is_quantized(engine),
+        "curriculum_learning": getattr(engine._config, "curriculum_enabled_legacy", False),
     }
     for name in filter(untested.get, untested):
-        raise ConfigError(
-            f"a recovery of DeepSpeed with {name} is not supported: turn it off, or remove "
-            "@resilient.train and use --max-restarts"
-        )
+        note_untested(f"DeepSpeed with {name}")
+
+
+def _risks_of_zero(zero: Any, config: Any) -> dict[str, Any]:
+    """Return whether each setting is in use, by its name and its risk."""
+    kind = type(zero).__name__
+    return {
+        # These are ZenFlow, SuperOffload, Reflow and MiCS.
+        f"{kind}, which keeps or divides its state in its own way": kind not in _OPTIMIZERS,
+        "offload_optimizer.ratio, because the job does not restore its second optimizer": (
+            config.offload_optimizer and config.offload_optimizer.ratio < 1
+        ),
+        "zero_hpz_partition_size, because the job does not restore its copy of the weights": (
+            config.zero_hpz_partition_size > 1
+        ),
+        "zero_quantized_nontrainable_weights, because the job does not restore their scales": (
+            config.zero_quantized_nontrainable_weights
+        ),
+        "zeropp_loco_param, because the job does not restore the errors that it carries": (
+            getattr(config, "zeropp_loco_param", None) is not None
+        ),
+        "torch_autocast in float16, because the job does not restore its gradient scaler": (
+            zero.torch_autocast_gradscaler
+        ),
+        "Muon, because its momentum can change before the update begins": (
+            "muon" in type(zero.optimizer).__name__.lower()
+        ),
+    }
+
+
+def _risks_of_engine(engine: Any) -> dict[str, Any]:
+    """Like `_risks_of_zero`. Newer releases lack some of these settings."""
+    config = engine._config
+    methods = getattr(config, "compression_config", {}).values()
+    return {
+        "zenflow, which carries gradients from one step to the next": engine.zenflow,
+        "data_efficiency, because the job does not restore its sampler and its schedules": (
+            engine.data_efficiency_enabled()
+        ),
+        "progressive_layer_drop, because the job does not restore its rate": (
+            getattr(config, "pld_enabled", False)
+        ),
+        "compression_training, because the job does not restore its schedule": any(
+            its.get("shared_parameters", {}).get("enabled") for its in methods
+        ),
+        "deepcompile, whose communicator the job cannot abort": config.compile_config.deepcompile,
+        "model parallelism, whose ranks share batches and may have generators of their own": (
+            engine.dp_world_size != engine.world_size or engine.mpu is not None
+        ),
+    }
 
 
 def _is_quantized(engine: Any) -> bool:
-    config = engine._config.quantization_config
+    config = getattr(engine._config, "quantization_config", None)
     in_zero = engine.zero_quantized_weights() or engine.zero_quantized_gradients()
     return bool(in_zero or config != type(config)())
 

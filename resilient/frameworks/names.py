@@ -12,7 +12,7 @@ RELEASES = {
     "accelerate": ((1, 6), (2, 0)),
     "lightning": ((2, 5), (2, 7)),
     "pytorch_lightning": ((2, 5), (2, 7)),
-    "deepspeed": ((0, 20), (0, 21)),
+    "deepspeed": ((0, 18), (0, 21)),
     "torchtitan": ((0, 3), (0, 4)),
 }
 """The oldest release that is supported, and the first one that is not tested."""

@@ -34,6 +34,8 @@ parser.add_argument("--stream", action="store_true", help="rank 1 lacks the batc
 parser.add_argument("--loader-accumulate", type=int, help="if it differs from --accumulate")
 for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
     parser.add_argument(f"--{flag}", action="store_true")
+for flag in "lora", "offload-param", "accelerate", "lightning":
+    parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
 SCHEDULER = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 3, "total_num_steps": 20}}
 
@@ -45,6 +47,8 @@ def configuration() -> dict:
         zero["gather_16bit_weights_on_model_save"] = True
     if args.offload:
         zero["offload_optimizer"] = {"device": "cpu"}
+    if args.offload_param:
+        zero["offload_param"] = {"device": "cpu"}
     return {
         "train_micro_batch_size_per_gpu": 8 // args.accumulate,
         "gradient_accumulation_steps": args.accumulate,
@@ -150,7 +154,12 @@ def with_trainer(job) -> None:
     )  # fmt: skip
     data = [{"input_ids": row, "labels": row} for row in torch.randint(100, (104, 16))]
     sizes = GPT2Config(vocab_size=100, n_positions=16, n_embd=64, n_layer=2, n_head=2)
-    trainer = Trainer(AutoModelForCausalLM.from_config(sizes), arguments, train_dataset=data)
+    model = AutoModelForCausalLM.from_config(sizes)
+    if args.lora:
+        from peft import LoraConfig, get_peft_model
+
+        model = get_peft_model(model, LoraConfig(lora_dropout=0.1, fan_in_fan_out=True))
+    trainer = Trainer(model, arguments, train_dataset=data)
     if job is not None:
         job.adapt(trainer)
     trainer.train()

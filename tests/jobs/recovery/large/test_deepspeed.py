@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from importlib.util import find_spec
 
 import pytest
 
@@ -20,20 +21,24 @@ pytestmark = MARKS
 deepspeed = partial(Case, "deepspeed_script.py")
 
 
-@pytest.mark.parametrize(
-    ("arguments", "num_ranks", "env"),
-    [
-        ("--stage=3 --dtype=bf16", 3, ON_CPU),
-        nightly("--stage=1 --own-scheduler", 2, ON_CPU),
-        nightly("--stage=2 --dtype=fp16", 2, None),
-        nightly("--stage=2 --dtype=bf16 --offload --cpu-adam", 2, None),
-        nightly("--stage=3 --dtype=fp16 --offload", 2, None),
-        nightly("--trainer --stage=2 --dtype=bf16 --own-scheduler", 2, None),
-        nightly("--trainer --stage=3 --dtype=bf16", 2, None),
-    ],
-    ids=["zero3", "zero1", "zero2-fp16", "zero2-offload", "zero3-offload", "trainer2", "trainer3"],
-)
+ROWS = {
+    "zero3": ("--stage=3 --dtype=bf16", 3, ON_CPU),
+    "zero1": nightly("--stage=1 --own-scheduler", 2, ON_CPU),
+    "zero2-fp16": nightly("--stage=2 --dtype=fp16", 2, None),
+    "zero2-offload": nightly("--stage=2 --dtype=bf16 --offload --cpu-adam", 2, None),
+    "zero3-offload": nightly("--stage=3 --dtype=fp16 --offload", 2, None),
+    "zero3-params": nightly("--stage=3 --dtype=bf16 --offload --offload-param --cpu-adam", 2, None),
+    "trainer2": nightly("--trainer --stage=2 --dtype=bf16 --own-scheduler", 2, None),
+    "trainer3": nightly("--trainer --stage=3 --dtype=bf16", 2, None),
+    "lora2": nightly("--trainer --stage=2 --dtype=bf16 --own-scheduler --lora", 2, None),
+    "lora3": nightly("--trainer --stage=3 --dtype=bf16 --own-scheduler --lora", 2, None),
+}
+
+
+@pytest.mark.parametrize(("arguments", "num_ranks", "env"), ROWS.values(), ids=list(ROWS))
 def test_faults_change_no_bit(launcher, references, arguments, num_ranks, env):
+    if "--lora" in arguments and not find_spec("peft"):
+        pytest.skip("peft is not installed")
     case = deepspeed(arguments, num_ranks, env)
     case.assert_as_plain(references, run := case.run(launcher, FAULTS))
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
