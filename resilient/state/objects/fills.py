@@ -184,9 +184,10 @@ class Fills(TorchFunctionMode):
 
     def _note_new(self, tensor: Tensor, kwargs: Any) -> None:
         """Note an empty tensor. Its mark shows if code that no mode sees asks for its address."""
-        if self._known and "out" not in kwargs:
+        # `is_pinned` would open GPU 0 in `try_out`, if an import has initialised CUDA.
+        if self._known and "out" not in kwargs and not kwargs.get("pin_memory"):
             with unobserved():
-                if _is_large(tensor) and not tensor.is_pinned() and mark_memory(tensor):
+                if _is_large(tensor) and mark_memory(tensor):
                     _unread.add(tensor.untyped_storage())
 
     def _note_use_of_watched(self, args: Any, kwargs: Any) -> None:
