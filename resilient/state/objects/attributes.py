@@ -384,7 +384,7 @@ class Attributes(AttributeWatch, Fields):
     def _ignored_in(self, owner: Any) -> frozenset[str]:
         """Return the names of the attributes that others look after."""
         names = names_of_framework(owner, self._frameworks)
-        return names | {"training"} if isinstance(owner, nn.Module) else names
+        return names.union(["training"], _of_zero(owner)) if isinstance(owner, nn.Module) else names
 
     def _find_all(self) -> dict[_Key, Any]:
         found = super()._find_all()
@@ -748,8 +748,7 @@ class ModuleAttributes(Attributes):
         if id(owner) in self._taken or belongs_to(type(owner), ["torch._dynamo"]):
             return frozenset(vars(owner)) - {"training"}
         states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
-        if belongs_to(type(module_dicts(owner)[0]), ["deepspeed"]):
-            states = [*states, "_original_parameters"]  # ZeRO 3 keeps the table that it replaces
+        states = [*states, *_of_zero(owner)]
         return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
 
     def _find_all(self) -> dict[_Key, Any]:
@@ -920,3 +919,10 @@ def fields_of(name: str, value: Any) -> Fields:
                 f"{type(value).__name__} the methods state_dict() and load_state_dict()"
             )
     return PlainObject(value)
+
+
+def _of_zero(module: nn.Module) -> list[str]:
+    """Return the attributes that ZeRO 3 gives to a module. One is the table of parameters that it
+    replaces, and the other has the parameters that it has learned to gather in advance."""
+    is_divided = belongs_to(type(module_dicts(module)[0]), ["deepspeed"])
+    return ["_original_parameters", "_external_params"] if is_divided else []
