@@ -5,7 +5,15 @@ from megatron.core.distributed import DistributedDataParallel
 from megatron.core.optimizer import MegatronOptimizer
 from megatron.core.tensor_parallel import get_cuda_rng_tracker
 
-from resilient.adapter import Adapter, ConfigError, Fields, Internals, Shard, check_release
+from resilient.adapter import (
+    Adapter,
+    ConfigError,
+    Fields,
+    Internals,
+    Shard,
+    check_release,
+    note_untested,
+)
 
 
 class MegatronAdapter(Adapter):
@@ -25,14 +33,26 @@ class MegatronAdapter(Adapter):
         return objects | modules | {name: MegatronShard([*chunks.values()], objects[name])}
 
 
+def check_settings(options, model):
+    """Refuse each setting with a state that the shard lacks."""
+    lacks = {
+        "the loss scale of fp16": options.fp16,
+        "the scales of FP8 and FP4": model.fp8 or getattr(model, "fp4", None),
+        "the scaled state of use_precision_aware_optimizer": options.use_precision_aware_optimizer,
+        "the copies of optimizer_cpu_offload": options.optimizer_cpu_offload,
+    }
+    for state in filter(lacks.get, lacks):
+        raise ConfigError(f"this adapter does not restore {state}: turn this setting off")
+    if not options.bf16:
+        note_untested("Megatron-Core with fp32")
+
+
 class MegatronShard(Shard):
     """The share of this rank in the weights, the master weights and the optimizer state."""
 
     def __init__(self, chunks, optimizer):
         options, model = optimizer.config, chunks[0].config
-        is_special = options.use_precision_aware_optimizer or options.optimizer_cpu_offload
-        if not options.bf16 or model.fp8 or is_special:
-            raise ConfigError("this adapter needs bf16=True, and fp32 master weights on the GPU")
+        check_settings(options, model)
         self._divided = chunks if options.use_distributed_optimizer else []
         self.derives_late = chunks[0].ddp_config.overlap_param_gather
         self._optimizers = getattr(optimizer, "chained_optimizers", [optimizer])

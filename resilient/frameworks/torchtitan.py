@@ -29,6 +29,7 @@ from typing import Any
 import fsspec
 import torch
 import torch.distributed as dist
+from torch.distributed.tensor import DTensor
 from torchtitan.components import metrics
 from torchtitan.components.checkpointer.dcp import CheckpointManager
 from torchtitan.components.dataloader import ParallelAwareDataloader
@@ -46,6 +47,7 @@ from resilient.adapter import (
     Shard,
     around,
     note_timeout,
+    note_untested,
     patch,
     require,
 )
@@ -162,6 +164,8 @@ class TitanTraining:
         build = self._build_for_any_size if self._loop.resizing_option else self._build_fixed
         with shuffled_streams() as shuffled:
             trainer = build(below, config)
+        if has_quantization(config.model_spec.model):
+            _check_quantized(trainer.model_parts)
         self._streams.has_buffer = bool(shuffled)
         if self._streams.has_buffer and dist.get_rank() == 0:
             logger.warning(
@@ -353,39 +357,69 @@ def _folders_after(saver: Any, step: int, last: float = math.inf) -> Iterator[tu
 
 
 def _check_config(config: Any, resizing_option: str) -> None:
-    """Raise ConfigError if the trainer would have state that is unknown, or that is untested."""
+    """Raise ConfigError if the trainer has state or communication that the job cannot see."""
     degrees, checkpoint = config.parallelism, config.checkpoint
-    untested = {
-        "another trainer": type(config) is not Trainer.Config,
-        "another checkpointer": type(checkpoint) is not CheckpointManager.Config,
-        "a loader that is no ParallelAwareDataloader": not isinstance(
-            config.dataloader, ParallelAwareDataloader.Config
+    risks = {
+        "another trainer, whose state and steps the job does not know": (
+            type(config) is not Trainer.Config
         ),
-        "--checkpoint.create_seed_checkpoint": checkpoint.create_seed_checkpoint,
-        "--checkpoint.async_mode async_with_pinned_mem": "pinned"
-        in getattr(checkpoint, "async_mode", ""),
-        "--comm.mode": config.comm.mode != "default",
+        "another checkpointer, whose files the job cannot find": (
+            type(checkpoint) is not CheckpointManager.Config
+        ),
+        "a loader that is no ParallelAwareDataloader, whose position the job cannot restore": (
+            not isinstance(config.dataloader, ParallelAwareDataloader.Config)
+        ),
+        "--checkpoint.create_seed_checkpoint, which ends before the job gets any state": (
+            checkpoint.create_seed_checkpoint
+        ),
+        "--checkpoint.async_mode async_with_pinned_mem, whose processes have a group that the job "
+        "cannot abort": "pinned" in getattr(checkpoint, "async_mode", ""),
+        "--comm.mode, which needs other process groups than those of the job": (
+            config.comm.mode != "default"
+        ),
+    }
+    for reason in filter(risks.get, risks):
+        raise _cannot_recover(reason)
+    further = {
         "--training.enable_cpu_offload": config.training.enable_cpu_offload,
         "context parallelism": degrees.context_parallel_degree > 1,
         "quantization": has_quantization(config.model_spec.model),
     }
-    for name in filter(untested.get, untested):
-        raise ConfigError(
-            f"a recovery of torchtitan with {name} is not supported: turn it off, or use "
-            "`-m torchtitan.train` with --max-restarts"
-        )
     others = (
         degrees.data_parallel_replicate_degree,
         degrees.tensor_parallel_degree,
         degrees.pipeline_parallel_degree,
         degrees.expert_parallel_degree,
     )
-    if resizing_option and max(others) > 1:
+    if resizing_option and (max(others) > 1 or any(further.values())):
         raise _fixed_size(resizing_option)
+    for name in filter(further.get, further):
+        note_untested(f"torchtitan with {name}")
+
+
+def _check_quantized(model_parts: Any) -> None:
+    """Raise ConfigError if a quantized model has more than plain weights and the usual buffers."""
+    for part in model_parts:
+        for name, param in part.named_parameters():
+            local = param.to_local() if isinstance(param, DTensor) else param
+            if type(local) not in (torch.Tensor, torch.nn.Parameter):
+                raise _cannot_recover(
+                    f"this quantization, because the job cannot see the values inside of {name}, "
+                    f"which is a {type(local).__name__}"
+                )
+        if any(type(its).__name__ == "NVFP4Linear" for its in part.modules()):
+            raise _cannot_recover("NVFP4, whose seeds for rounding may differ between replicas")
+
+
+def _cannot_recover(reason: str) -> ConfigError:
+    return ConfigError(
+        f"torchtitan cannot recover with {reason}: turn it off, or use `-m torchtitan.train` with "
+        "--max-restarts"
+    )
 
 
 def _fixed_size(option: str) -> ConfigError:
     return ConfigError(
-        "torchtitan can change its number of ranks only with a dense model and FSDP2 alone: remove "
-        f"{option}, and add standby nodes"
+        "torchtitan can change its number of ranks only with a dense model and FSDP2 alone, "
+        f"without offloading and quantization: remove {option}, and add standby nodes"
     )
