@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import replace
+from inspect import signature
 from itertools import product
 from operator import getitem, length_hint
 from typing import Any
@@ -42,6 +43,7 @@ from resilient.frameworks.names import DEEPSPEED, require_release
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 _OF_SCALER = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 _OPTIMIZERS = ("DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3")
+_WRAPPERS = {"DeepSpeedOptimizerWrapper": "optimizer", "DeepSpeedSchedulerWrapper": "scheduler"}
 
 
 class DeepSpeedSupport(Adapter):
@@ -58,10 +60,16 @@ class DeepSpeedSupport(Adapter):
             _check_engine(engine)
             _check_accumulation(engine, objects)
         inside = {id(part) for engine in engines.values() for part in _parts_of(engine)}
-        rest = {name: its for name, its in objects.items() if id(its) not in inside}
+        rest = {name: its for name, its in objects.items() if id(_inner(its)) not in inside}
         for name in sorted(rest.keys() - engines.keys()):
             _check_other(name, rest[name])
         return rest | {name: EngineShard(name, engine) for name, engine in engines.items()}
+
+
+def _inner(value: Any) -> Any:
+    """Return the part of an engine in a wrapper of Accelerate, and everything else as it is."""
+    name = _WRAPPERS.get(type(value).__name__)
+    return value if name is None else getattr(value, name)
 
 
 def _parts_of(engine: Any) -> list[Any]:
@@ -246,6 +254,8 @@ def _risks_of_engine(engine: Any) -> dict[str, Any]:
     """Like `_risks_of_zero`. Newer releases lack some of these settings."""
     config = engine._config
     methods = getattr(config, "compression_config", {}).values()
+    experts = getattr(config, "expert_parallel_config", None)
+    recipes = getattr(getattr(config, "quantization_config", None), "torchao", None)
     return {
         "zenflow, which carries gradients from one step to the next": engine.zenflow,
         "data_efficiency, because the job does not restore its sampler and its schedules": (
@@ -258,6 +268,12 @@ def _risks_of_engine(engine: Any) -> dict[str, Any]:
             its.get("shared_parameters", {}).get("enabled") for its in methods
         ),
         "deepcompile, whose communicator the job cannot abort": config.compile_config.deepcompile,
+        "DeepEP, whose communication the job cannot abort": (
+            getattr(experts, "comm_backend", "") == "deepep"
+        ),
+        "quantization.torchao, whose recipes may keep scales that the job cannot see": (
+            getattr(recipes, "enabled", False)
+        ),
         "model parallelism, whose ranks share batches and may have generators of their own": (
             engine.dp_world_size != engine.world_size or engine.mpu is not None
         ),
@@ -279,6 +295,8 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
     for name, loader in objects.items():
         if not isinstance(loader, JobLoader | KeptLoader) or isinstance(loader, AnyFrameworkLoader):
             continue
+        if _accelerate_ends_epochs(loader):
+            continue
         if isinstance(loader, KeptLoader):
             loader.update_size = size  # it may have no length, or another one in each epoch
         if isinstance(loader, KeptLoader) or isinstance(loader.source, Indexed):
@@ -298,12 +316,29 @@ def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:
             loader.source.division = replace(loader.source.division, fills_steps=True)
 
 
+def _accelerate_ends_epochs(loader: Any) -> bool:
+    """Return whether Accelerate makes its engine step after the last batch of this loader."""
+    if isinstance(loader, KeptLoader):
+        state = getattr(loader.iterable, "gradient_state", None)
+    else:
+        accelerator = getattr(loader.wrapper, "accelerator", None)
+        state = isinstance(loader.source, Indexed) and getattr(accelerator, "gradient_state", None)
+    if not state or not state.sync_with_dataloader:
+        return False
+    from accelerate.state import AcceleratorState
+    from accelerate.utils import DeepSpeedEngineWrapper
+
+    # Older releases let the engine count the batches.
+    tells_engine = "sync_gradients" in signature(DeepSpeedEngineWrapper.backward).parameters
+    return tells_engine and AcceleratorState().deepspeed_plugin is not None
+
+
 def _check_other(name: str, value: Any) -> None:
     """Raise ConfigError if an object belongs to an engine that is not protected."""
     if type(value).__module__ == "accelerate.utils.deepspeed":
         raise ConfigError(
-            "a loop of Accelerate with DeepSpeed is not supported: use deepspeed.initialize() or "
-            "the Trainer"
+            f"{name} belongs to an engine of DeepSpeed: pass the model, the optimizer and the "
+            "scheduler to job.protect() as accelerator.prepare() has returned them"
         )
     params = value.parameters() if isinstance(value, nn.Module) else ()
     is_divided = any(hasattr(its, "ds_id") or hasattr(its, "_hp_mapping") for its in params)

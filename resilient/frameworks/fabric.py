@@ -81,8 +81,19 @@ class LightningSupport(Adapter):
                 found.update({f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)})
                 record({"model": trainer.lightning_module, **found})
 
+        def begin(below: Any) -> None:  # the hook would run in the middle of an engine's step
+            record({"engine": trainer.strategy.model})
+            below()
+
         found: dict[str, Any] = {}
-        register_optimizer_step_pre_hook(before_step)
+        if has_deepspeed(trainer):
+            patch(trainer.fit_loop, "on_run_start", lambda below: lambda: begin(below))
+        else:
+            register_optimizer_step_pre_hook(before_step)
+
+
+def has_deepspeed(trainer: Any) -> bool:
+    return hasattr(type(trainer.strategy), "deepspeed_engine")
 
 
 def _package_of(trainer: Any) -> str:

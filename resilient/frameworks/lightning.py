@@ -28,15 +28,24 @@ from resilient.adapter import (
     OpenSection,
     Replicated,
     note_timeout,
+    note_untested,
     patch,
 )
 from resilient.adapter.data import KeptFrameworkLoader, skip_first_draw
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
-from resilient.frameworks.fabric import Devices, global_seed
+from resilient.frameworks.fabric import Devices, global_seed, has_deepspeed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
 
 _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 """This adapter restores the state of these packages. All other classes belong to the script."""
+
+_STRATEGIES = ("DDPStrategy", "DeepSpeedStrategy", "ModelParallelStrategy", "SingleDeviceStrategy")
+_OF_TRAINING = (
+    "setup", "setup_environment", "setup_distributed", "setup_optimizers", "configure_ddp",
+    "init_deepspeed", "_setup_model", "_setup_model_and_optimizer", "training_step", "pre_backward",
+    "backward", "post_backward", "optimizer_step",
+)  # fmt: skip
+"""The methods in which a strategy can add state or communication to the training."""
 
 
 class _LightningState(Replicated):
@@ -188,6 +197,17 @@ def _plain(value: Any) -> Any:
     return value.item() if isinstance(value, torch.Tensor) else value
 
 
+class _NumberedDevices(list[Any]):
+    """Like `Devices`, for `DeepSpeedStrategy`. It insists that the list counts from GPU 0 on."""
+
+    def __init__(self, own: torch.device, number: int) -> None:
+        super().__init__(torch.device(own.type, index) for index in range(number))
+        self._own = own
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._own
+
+
 class LightningAdapter:
     """Connects one trainer with one job."""
 
@@ -212,6 +232,8 @@ class LightningAdapter:
         self._process = patch(strategy, "process_dataloader", lambda _: self.process_dataloader)
         self._to_device = patch(strategy, "batch_to_device", lambda _: self.batch_to_device)
         strategy.parallel_devices = Devices([job.device] * job.world_size)
+        if has_deepspeed(trainer):
+            strategy.parallel_devices = _NumberedDevices(job.device, job.world_size)
         note_timeout(vars(strategy).get("_timeout"))  # a name of Lightning, and not of torch
         keep_versions(job, trainer)
         self._is_after_fault = job.step > 0
@@ -240,13 +262,14 @@ class LightningAdapter:
             return self._process(dataloader)
         if self._loader is not None:
             raise ConfigError(
-                "job.adapt() supports one training loader: combine several datasets with "
-                "torch.utils.data.ConcatDataset or ChainDataset"
+                "job.adapt() supports one training loader, because it keeps one position in the "
+                "data: combine several datasets with torch.utils.data.ConcatDataset or ChainDataset"
             )
         mesh = self._trainer.lightning_module.device_mesh
         if mesh is not None and mesh["tensor_parallel"].size() > 1:
             raise ConfigError(
-                "job.adapt() does not support tensor parallelism: write ModelParallelStrategy("
+                "job.adapt() does not support tensor parallelism, because it takes each rank for a "
+                "reader of its own batches: write ModelParallelStrategy("
                 "data_parallel_size=job.world_size, tensor_parallel_size=1)"
             )
         job, accumulate = self._job, self._trainer.accumulate_grad_batches
@@ -309,6 +332,7 @@ class LightningAdapter:
                 **{f"scheduler{i}": its for i, its in enumerate(schedulers)},
                 **({} if scaler is None else {"scaler": scaler}),
                 **averages,
+                **_engine_of(trainer),
             }
         )
         # Without a length, the trainer would read a batch ahead, and so commit a step too early.
@@ -411,15 +435,51 @@ class LightningAdapter:
         self._job.end_epoch(self._loader, is_cut_short=is_cut_short)
 
 
-def _check(trainer: Any) -> None:
-    """Raises ConfigError if the trainer uses an option that is not supported."""
-    name = type(trainer.strategy).__name__
-    if name not in ("DDPStrategy", "ModelParallelStrategy", "SingleDeviceStrategy"):
+def _engine_of(trainer: Any) -> dict[str, Any]:
+    """Return the engine of DeepSpeed by name, if there is one. Its adapter lets it take the place
+    of the model and of the optimizer.
+
+    Raises:
+        ConfigError: an epoch may end within an accumulation. The engine counts the batches itself.
+    """
+    if not has_deepspeed(trainer):
+        return {}
+    size = trainer.accumulate_grad_batches
+    if size > 1 and trainer.num_training_batches % size != 0:  # it is infinite without a length
         raise ConfigError(
-            f'job.adapt() does not support {name}: pass strategy="ddp", or a ModelParallelStrategy '
-            "for FSDP2"
+            f"an epoch has {trainer.num_training_batches} batches, so DeepSpeed may carry "
+            "gradients into the next one, where a fault loses them: set limit_train_batches to a "
+            f"multiple of {size}"
         )
-    for callback in trainer.callbacks if name == "DDPStrategy" else ():
+    return {"engine": trainer.strategy.model}
+
+
+def _check_strategy(strategy: Any) -> str:
+    """Return the name of the known strategy that this one is or extends, or raise ConfigError."""
+    name = type(strategy).__name__
+    for kind in type(strategy).__mro__:
+        is_of_lightning = kind.__module__.partition(".")[0] in _PACKAGES
+        if is_of_lightning and kind.__name__ in _STRATEGIES:
+            if kind is not type(strategy):
+                note_untested(f"Lightning with {name}")
+            return kind.__name__
+        if is_of_lightning or not vars(kind).keys().isdisjoint(_OF_TRAINING):
+            break
+    raise ConfigError(
+        f"job.adapt() does not support {name}, which may have state or communication that the job "
+        'cannot see: pass strategy="ddp", a DeepSpeedStrategy, or a ModelParallelStrategy for FSDP2'
+    )
+
+
+def _check(trainer: Any) -> None:
+    """Raise ConfigError if the trainer has an option with which a fault would lose something."""
+    name = _check_strategy(trainer.strategy)
+    for callback in trainer.callbacks if name in ("DDPStrategy", "DeepSpeedStrategy") else ():
+        if hasattr(callback, "freeze_before_training") and name == "DeepSpeedStrategy":
+            raise ConfigError(
+                f"{type(callback).__name__} adds parameters to the optimizer after DeepSpeed has "
+                "divided it, so the job would not restore their state: remove this callback"
+            )
         if hasattr(callback, "freeze_before_training"):
             raise ConfigError(
                 f"{type(callback).__name__} freezes parameters before DDP sees them, so each rank "
@@ -427,4 +487,7 @@ def _check(trainer: Any) -> None:
                 'strategy="ddp_find_unused_parameters_true"'
             )
     if trainer.reload_dataloaders_every_n_epochs:
-        raise ConfigError("job.adapt() does not support reload_dataloaders_every_n_epochs")
+        raise ConfigError(
+            "job.adapt() does not support reload_dataloaders_every_n_epochs, because it restores "
+            "only the position in the first loader: let the sampler follow the epoch"
+        )

@@ -18,10 +18,16 @@ RELEASES = {
 """The oldest release that is supported, and the first one that is not tested."""
 
 DEEPSPEED: Names = {
-    "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary",
+    "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary global_samples "
+    "global_steps micro_steps skipped_steps",
     "deepspeed/runtime/fp16/loss_scaler": "cur_scale cur_iter last_overflow_iter cur_hysteresis",
     "deepspeed/runtime/lr_schedules": "_last_lr",
-    "deepspeed/runtime/zero/stage3": "_partition_all_parameters",
+    "deepspeed/runtime/zero/stage3": "_partition_all_parameters fp16_partitioned_groups_flat "
+    "fp32_partitioned_groups_flat persistent_parameters sub_group_to_group_id",
+    "deepspeed/runtime/zero/stage_1_and_2": "allgather_bucket_size bit16_groups_flat "
+    "nccl_start_alignment_factor parallel_partitioned_bit16_groups real_dp_process_group "
+    "round_robin_bit16_groups single_partition_of_fp32_groups",
+    "deepspeed/runtime/zero/partition_parameters": "ds_id ds_tensor",
     "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
 }
 TORCHTITAN: Names = {
@@ -81,5 +87,6 @@ def of_lightning(package: str) -> Names:
         f"{root}/loggers/csv_logs": "_save_dir",
         f"{root}/loops/fit_loop": "_data_fetcher",
         f"{root}/loops/training_epoch_loop": "_results",
-        f"{root}/strategies/ddp": "_timeout",
+        f"{root}/strategies/ddp": "_setup_model _timeout",
+        f"{root}/strategies/deepspeed": "_setup_model_and_optimizer",
     }

@@ -5,7 +5,9 @@ If a new release of a framework fails here, the test names the part of the adapt
 
 from __future__ import annotations
 
+import contextlib
 import inspect
+import io
 import sys
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
+from resilient.frameworks.lightning import _check_strategy
 from resilient.frameworks.names import TRAINER
 from resilient.state.objects.walk import script_values_in
 from tests.components.harness import run_alone
@@ -161,6 +164,13 @@ def check_refusals(out: str) -> None:
         with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
             callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
             job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
+        ddp = lightning.pytorch.strategies.DDPStrategy
+        with pytest.raises(resilient.ConfigError, match="Own, which may have state or communi"):
+            own = type("Own", (ddp,), {"configure_ddp": lambda _: None})
+            job.adapt(lightning.Trainer(strategy=own(), logger=False))
+        with contextlib.redirect_stderr(said := io.StringIO()):
+            assert _check_strategy(type("Harmless", (ddp,), {})()) == "DDPStrategy"
+        assert "Lightning with Harmless is not tested" in said.getvalue()
         with pytest.raises(resilient.ConfigError, match="a loader of Fabric counts the epochs"):
             job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])), rebuild=True)
         TRAINER["transformers/trainer"] += " _gone"

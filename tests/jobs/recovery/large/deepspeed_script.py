@@ -1,4 +1,4 @@
-"""Trains with DeepSpeed, in a loop of its own or with the Trainer. --plain leaves the job out."""
+"""Trains with DeepSpeed, in a loop of its own or in a framework. --plain leaves the job out."""
 
 import argparse
 import json
@@ -10,6 +10,8 @@ from pathlib import Path
 import deepspeed
 import torch
 import torch.distributed as dist
+from deepspeed.moe.layer import MoE
+from deepspeed.moe.utils import split_params_into_different_moe_groups_for_optimizer
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
@@ -34,7 +36,8 @@ parser.add_argument("--stream", action="store_true", help="rank 1 lacks the batc
 parser.add_argument("--loader-accumulate", type=int, help="if it differs from --accumulate")
 for flag in "plain", "trainer", "offload", "cpu-adam", "naive", "own-scheduler", "forget", "nvme":
     parser.add_argument(f"--{flag}", action="store_true")
-for flag in "lora", "offload-param", "accelerate", "lightning":
+parser.add_argument("--zero", type=json.loads, default={}, help="further settings of ZeRO")
+for flag in "experts", "lora", "offload-param", "accelerate", "lightning":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
 SCHEDULER = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 3, "total_num_steps": 20}}
@@ -53,7 +56,7 @@ def configuration() -> dict:
         "train_micro_batch_size_per_gpu": 8 // args.accumulate,
         "gradient_accumulation_steps": args.accumulate,
         "gradient_clipping": 1.0,
-        "zero_optimization": zero,
+        "zero_optimization": zero | args.zero,
         "zero_force_ds_cpu_optimizer": False,
         "bf16": {"enabled": args.dtype == "bf16"},
         "fp16": {
@@ -81,14 +84,25 @@ class Counting(nn.Module):
         return x if args.leave_out else x + self.count.add_(1 / 64).to(x.dtype)
 
 
+class Experts(MoE):
+    def forward(self, x):
+        return super().forward(x)[0]
+
+
 def with_loop(job) -> None:
     inputs = torch.randn(args.batches * 4 * dist.get_world_size(), 32)
     data = TensorDataset(inputs, inputs[:, :10].argmax(1))
     frozen = nn.Linear(256, 1024).requires_grad_(False)  # large enough for a fill that is put off
     layers = nn.Linear(32, 256), nn.LayerNorm(256), nn.Dropout(0.1), frozen, Counting()
     model = nn.Sequential(*layers, nn.GELU(), nn.Linear(1024, 256), nn.Linear(256, 10))
+    if args.experts:
+        model.insert(7, Experts(256, nn.Linear(256, 256), num_experts=2, ep_size=2))
     trained = [its for its in model.parameters() if its.requires_grad]
     groups = [{"params": [its for its in trained if its.ndim == ndim]} for ndim in (1, 2)]
+    if args.experts:
+        groups = split_params_into_different_moe_groups_for_optimizer(
+            [group | {"name": str(index)} for index, group in enumerate(groups)]
+        )
     config = configuration() | ({} if args.own_scheduler else {"scheduler": SCHEDULER})
     config["optimizer"] = {"type": "AdamW", "params": {"torch_adam": not args.cpu_adam}}
     engine, zero, *_ = deepspeed.initialize(model=model, model_parameters=groups, config=config)
@@ -153,7 +167,8 @@ def with_trainer(job) -> None:
         disable_tqdm=True, optim="adamw_torch",
     )  # fmt: skip
     data = [{"input_ids": row, "labels": row} for row in torch.randint(100, (104, 16))]
-    sizes = GPT2Config(vocab_size=100, n_positions=16, n_embd=64, n_layer=2, n_head=2)
+    size = 2000 if args.lora else 100  # or the few fixed buffers of the job would be a large part
+    sizes = GPT2Config(vocab_size=size, n_positions=16, n_embd=64, n_layer=2, n_head=2)
     model = AutoModelForCausalLM.from_config(sizes)
     if args.lora:
         from peft import LoraConfig, get_peft_model
@@ -168,10 +183,97 @@ def with_trainer(job) -> None:
     note_end(trainer.deepspeed)
 
 
+def small_task() -> tuple[nn.Module, TensorDataset]:
+    inputs = torch.randn(args.batches * 4 * dist.get_world_size(), 32)
+    frozen = nn.Linear(256, 1024).requires_grad_(False)
+    layers = nn.Linear(32, 256), nn.Dropout(0.1), frozen, Counting(), nn.Linear(1024, 1024)
+    model = nn.Sequential(*layers, nn.Linear(1024, 10))
+    return model, TensorDataset(inputs, inputs[:, :10].argmax(1))
+
+
+def with_accelerate(job) -> None:
+    from accelerate import Accelerator, DeepSpeedPlugin
+    from accelerate.utils import DummyOptim, DummyScheduler, set_seed
+
+    config = configuration() | {"train_micro_batch_size_per_gpu": "auto"}
+    if not args.own_scheduler:
+        config["scheduler"] = SCHEDULER
+        config["optimizer"] = {"type": "AdamW", "params": {"torch_adam": True}}
+    accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=config))
+    set_seed(0)
+    model, data = small_task()
+    trained = [its for its in model.parameters() if its.requires_grad]
+    if args.own_scheduler:
+        optimizer = torch.optim.AdamW(trained, 0.01)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+    else:
+        scheduler = DummyScheduler(optimizer := DummyOptim(trained))
+    loader = DataLoader(data, 4)
+    if job is not None:
+        source = (loader,) if args.keep else (data, 4)
+        loader = job.loader(*source, accumulate=args.accumulate)
+    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+    if job is not None:
+        job.protect(model=model, optimizer=optimizer, loader=loader, scheduler=scheduler)
+    for _ in job.epochs(2) if job else range(2):
+        for x, y in loader:
+            with accelerator.accumulate(model):
+                loss = nn.functional.cross_entropy(model(x.to(trained[0].dtype)).float(), y)
+                accelerator.backward(loss)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                probe.note(args.out, model.global_steps, f"{loss.item()} {model.get_lr()}")
+    note_end(model)
+
+
+def with_lightning(job) -> None:
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.strategies import DeepSpeedStrategy
+
+    class Task(lightning.LightningModule):
+        def training_step(self, batch, index):
+            logits = self.layers(batch[0].to(self.layers[0].weight.dtype)).float()
+            loss = nn.functional.cross_entropy(logits, batch[1])
+            probe.note(args.out, f"{self.current_epoch} {index}", loss.item())
+            self.log("loss", loss, on_epoch=True)
+            return loss
+
+        def validation_step(self, batch, index):
+            logits = self.layers(batch[0].to(self.layers[0].weight.dtype))
+            probe.note(args.out, f"validation {self.global_step}", logits.sum().item())
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(p for p in self.parameters() if p.requires_grad)
+            scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    config, task = configuration(), Task()
+    for key in "gradient_accumulation_steps", "bf16", "fp16":
+        del config[key]
+    task.layers, data = small_task()
+    trainer = lightning.Trainer(
+        strategy=DeepSpeedStrategy(config=config), devices=dist.get_world_size(), max_epochs=2,
+        precision={"fp32": "32-true", "bf16": "bf16-true"}[args.dtype], logger=False,
+        accumulate_grad_batches=args.accumulate, enable_progress_bar=False, limit_val_batches=1,
+        enable_model_summary=False, num_sanity_val_steps=0,
+        callbacks=[ModelCheckpoint(args.out / "saved")],
+    )  # fmt: skip
+    if job is not None:
+        job.adapt(trainer)
+    trainer.fit(task, DataLoader(data, 4, shuffle=True), DataLoader(data, 4))
+    note_end(trainer.strategy.model)
+
+
 def main(job=None) -> None:
     probe.join()
     torch.manual_seed(0)
-    with_trainer(job) if args.trainer else with_loop(job)
+    if args.accelerate or args.lightning:
+        with_accelerate(job) if args.accelerate else with_lightning(job)
+    else:
+        with_trainer(job) if args.trainer else with_loop(job)
 
 
 if args.plain:

@@ -27,11 +27,15 @@ ROWS = {
     "zero2-fp16": nightly("--stage=2 --dtype=fp16", 2, None),
     "zero2-offload": nightly("--stage=2 --dtype=bf16 --offload --cpu-adam", 2, None),
     "zero3-offload": nightly("--stage=3 --dtype=fp16 --offload", 2, None),
-    "zero3-params": nightly("--stage=3 --dtype=bf16 --offload --offload-param --cpu-adam", 2, None),
+    "zero3-params": nightly("--stage=3 --dtype=bf16 --offload --offload-param", 2, None),
     "trainer2": nightly("--trainer --stage=2 --dtype=bf16 --own-scheduler", 2, None),
     "trainer3": nightly("--trainer --stage=3 --dtype=bf16", 2, None),
     "lora2": nightly("--trainer --stage=2 --dtype=bf16 --own-scheduler --lora", 2, None),
     "lora3": nightly("--trainer --stage=3 --dtype=bf16 --own-scheduler --lora", 2, None),
+    "accelerate2": nightly("--accelerate --stage=2 --own-scheduler --batches=9 --keep", 2, None),
+    "accelerate3": nightly("--accelerate --stage=3 --dtype=bf16 --batches=9", 2, None),
+    "lightning2": nightly("--lightning --stage=2", 2, None),
+    "lightning3": nightly("--lightning --stage=3 --dtype=bf16 --offload --offload-param", 2, None),
 }
 
 
@@ -43,6 +47,19 @@ def test_faults_change_no_bit(launcher, references, arguments, num_ranks, env):
     case.assert_as_plain(references, run := case.run(launcher, FAULTS))
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
     assert (notes_in(run.out)["0:skipped"] != {0}) == ("fp16" in arguments)
+
+
+@pytest.mark.nightly
+def test_a_setting_without_a_risk_runs_with_one_line(launcher, references):
+    case = deepspeed("--stage=2 --experts")
+    case.assert_as_plain(references, run := case.run(launcher, FAULTS))
+    assert run.stderr.count("DeepSpeed with experts is not tested") == 1, run.text()
+
+
+@pytest.mark.nightly
+def test_lightning_must_end_each_epoch_with_an_update(launcher):
+    run = deepspeed("--lightning --stage=2 --batches=9", 1).run(launcher)
+    assert run.code == 2 and "limit_train_batches to a multiple of 2" in run.stderr, run.text()
 
 
 @pytest.mark.nightly
@@ -89,6 +106,7 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
         ("--replace=no", "", "remove --replace no, and add standby nodes"),
         ("--verify-every=2", "", "--verify-every does not support"),
         ("", "--offload --nvme", 'offload_optimizer to "cpu"'),
+        ("", '--zero={"zero_quantized_nontrainable_weights":true}', "their scales"),
         ("", "--naive", "write job.protect(engine=engine"),
         ("", "--batches=9", "use a multiple of 2"),
         ("", "--batches=9 --keep", "use a multiple of 2"),
