@@ -87,6 +87,8 @@ class EngineShard(Shard):
             for index, flat in enumerate(zero.fp32_partitioned_groups_flat):
                 masters[zero.sub_group_to_group_id[index]].append(flat)
             self._groups = zero.fp16_groups
+            if not engine.has_moe_layers:  # an expert is divided among fewer ranks
+                _clear_padding(engine)
         else:
             masters = [[flat] for flat in zero.single_partition_of_fp32_groups]
             self._groups = zero.round_robin_bit16_groups
@@ -162,6 +164,18 @@ class EngineShard(Shard):
         if state["accumulation"] != self._accumulation:  # this counter decides where a step ends
             self._engine.micro_steps = self._engine.global_steps * self._accumulation
         vars(self._zero.loss_scaler).update(state["scaler"])
+
+
+@torch.no_grad()
+def _clear_padding(engine: Any) -> None:
+    """Write zeros to the unused ends of the partitions of ZeRO 3. Older releases do not initialise
+    them, and the job would take a NaN there for a damaged state."""
+    zero = engine.optimizer
+    shares = [(its, its.ds_tensor) for its in engine.module.parameters() if hasattr(its, "ds_id")]
+    for flat, group in zip(zero.fp32_partitioned_groups_flat, zero.fp16_groups, strict=True):
+        shares += zip(group, flat.split([len(its.ds_tensor) for its in group]), strict=True)
+    for param, share in shares:
+        share[max(param.ds_numel - engine.global_rank * len(share), 0) :].zero_()
 
 
 def _count_steps(adam: Any, view: OptimizerView) -> None:

@@ -27,7 +27,7 @@ DEEPSPEED: Names = {
     "deepspeed/runtime/zero/stage_1_and_2": "allgather_bucket_size bit16_groups_flat "
     "nccl_start_alignment_factor parallel_partitioned_bit16_groups real_dp_process_group "
     "round_robin_bit16_groups single_partition_of_fp32_groups",
-    "deepspeed/runtime/zero/partition_parameters": "ds_id ds_tensor",
+    "deepspeed/runtime/zero/partition_parameters": "ds_id ds_numel ds_tensor",
     "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
 }
 TORCHTITAN: Names = {

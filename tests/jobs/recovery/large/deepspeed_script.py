@@ -67,10 +67,19 @@ def configuration() -> dict:
     }
 
 
+def without_padding(share, param):
+    """Older releases do not initialise the end of a partition of ZeRO 3."""
+    return share[: max(param.ds_numel - dist.get_rank() * len(share), 0)]
+
+
 def note_end(engine) -> None:
     probe.note(args.out, "skipped", engine.skipped_steps)
-    params = (getattr(its, "ds_tensor", its) for its in engine.parameters())
-    probe.note_tensors(args.out, [*params, *engine.buffers(), *engine.optimizer.state])
+    params, masters = list(engine.parameters()), list((zero := engine.optimizer).state)
+    if args.stage == 3:
+        params, masters = [without_padding(its.ds_tensor, its) for its in params], []
+        for flat, group in zip(zero.fp32_partitioned_groups_flat, zero.fp16_groups, strict=True):
+            masters += map(without_padding, flat.split([p.ds_tensor.numel() for p in group]), group)
+    probe.note_tensors(args.out, [*params, *engine.buffers(), *masters])
 
 
 class Counting(nn.Module):
