@@ -63,7 +63,9 @@ class DeepSpeedSupport(Adapter):
         rest = {name: its for name, its in objects.items() if id(_inner(its)) not in inside}
         for name in sorted(rest.keys() - engines.keys()):
             _check_other(name, rest[name])
-        return rest | {name: EngineShard(name, engine) for name, engine in engines.items()}
+        driven = [its.optimizer for its in rest.values() if isinstance(its, LRScheduler)]
+        wrappers = [its for its in driven if _inner(its) is not its]
+        return rest | {name: EngineShard(name, its, wrappers) for name, its in engines.items()}
 
 
 def _inner(value: Any) -> Any:
@@ -77,9 +79,14 @@ def _parts_of(engine: Any) -> list[Any]:
 
 
 class EngineShard(Shard):
-    """The state of an engine on this rank."""
+    """The state of an engine on this rank.
 
-    def __init__(self, name: str, engine: Any) -> None:
+    Args:
+        wrappers: the optimizers of Accelerate on which a scheduler was built.
+    """
+
+    def __init__(self, name: str, engine: Any, wrappers: list[Any]) -> None:
+        self._idle_steps = lambda: [its.step() for its in wrappers]
         self._name, self._engine, self._zero = name, engine, (zero := engine.optimizer)
         self._divides_weights = engine.zero_optimization_partition_weights()
         if self._divides_weights:
@@ -164,6 +171,8 @@ class EngineShard(Shard):
         if state["accumulation"] != self._accumulation:  # this counter decides where a step ends
             self._engine.micro_steps = self._engine.global_steps * self._accumulation
         vars(self._zero.loss_scaler).update(state["scaler"])
+        if self._engine.global_steps:
+            self._idle_steps()  # they do nothing, but the scheduler has noted such a call
 
 
 @torch.no_grad()

@@ -31,7 +31,7 @@ from resilient.state.objects.attributes import MODELS, Attributes, AttributeWatc
 from resilient.state.objects.marks import TOO_LARGE
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, has_state_dict
-from resilient.state.objects.shard import OptimizerView, Shard, shards_in
+from resilient.state.objects.shard import Shard, shards_in
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import (
     CODE,
@@ -111,7 +111,6 @@ class LeftOutValues:
         restored = [owner for attributes in kept for owner in attributes.owners.values()]
         restored += [part for part in parts.values() if not issubclass(type(part), CODE)]
         restored += [part for optimizer in optimizers for part in optimizer.made_parts()]
-        restored += [its.inner for its in objects.values() if isinstance(its, OptimizerView)]
         classifier = classifier.variant([*objects.values(), *restored])
         threads = _LeftOutWatch(_with_threads(objects, parts), classifier, _in_threads)
         classifier = classifier.variant(frameworks=(*FRAMEWORKS, *MODELS))

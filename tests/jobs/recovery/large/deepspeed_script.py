@@ -194,9 +194,9 @@ def with_trainer(job) -> None:
 
 def small_task() -> tuple[nn.Module, TensorDataset]:
     inputs = torch.randn(args.batches * 4 * dist.get_world_size(), 32)
-    frozen = nn.Linear(256, 1024).requires_grad_(False)
-    layers = nn.Linear(32, 256), nn.Dropout(0.1), frozen, Counting(), nn.Linear(1024, 1024)
-    model = nn.Sequential(*layers, nn.Linear(1024, 10))
+    frozen = nn.Linear(256, 256).requires_grad_(False)
+    layers = nn.Linear(32, 256), nn.Dropout(0.1), frozen, Counting(), nn.Linear(256, 512)
+    model = nn.Sequential(*layers, *(nn.Linear(512, 512) for _ in range(4)), nn.Linear(512, 10))
     return model, TensorDataset(inputs, inputs[:, :10].argmax(1))
 
 

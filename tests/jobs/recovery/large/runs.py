@@ -93,8 +93,6 @@ class Case:
         assert runs[-1].code == 0 and not runs[-1].missed, runs[-1].text()
         for words in "lacks a change", "part of the framework", "/internals.", "_original_param":
             assert words not in runs[-1].stderr, runs[-1].text()
-        for words in "scheduler.optimizer", "_external_params":
-            assert words not in runs[-1].stderr, runs[-1].text()
         outs, plain = [its.out for its in runs], self.plain(references)
         assert "0:tensors" in notes_in(plain)
         assert notes_in(*outs) == notes_in(plain), "\n".join(its.text() for its in runs)

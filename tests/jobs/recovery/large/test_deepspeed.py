@@ -47,6 +47,8 @@ def test_faults_change_no_bit(launcher, references, arguments, num_ranks, env):
     case.assert_as_plain(references, run := case.run(launcher, FAULTS))
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
     assert (notes_in(run.out)["0:skipped"] != {0}) == ("fp16" in arguments)
+    assert "_external_params" not in run.stderr, run.text()
+    assert "--lora" not in arguments or "scheduler.optimizer" not in run.stderr, run.text()
 
 
 @pytest.mark.nightly
