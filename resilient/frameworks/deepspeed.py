@@ -304,9 +304,9 @@ def _risks_of_engine(engine: Any) -> dict[str, Any]:
 
 
 def _is_quantized(engine: Any) -> bool:
-    config = getattr(engine._config, "quantization_config", None)
+    config: Any = getattr(engine._config, "quantization_config", None)
     in_zero = engine.zero_quantized_weights() or engine.zero_quantized_gradients()
-    return bool(in_zero or config != type(config)())
+    return bool(in_zero or (config is not None and config != type(config)()))
 
 
 def _check_accumulation(engine: Any, objects: dict[str, Any]) -> None:

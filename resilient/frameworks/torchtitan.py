@@ -374,6 +374,9 @@ def _check_config(config: Any, resizing_option: str) -> None:
         ),
         "--checkpoint.async_mode async_with_pinned_mem, whose processes have a group that the job "
         "cannot abort": "pinned" in getattr(checkpoint, "async_mode", ""),
+        "--training.enable_cpu_offload, with which the set-up of the model may never end": (
+            config.training.enable_cpu_offload
+        ),
         "--comm.mode, which needs other process groups than those of the job": (
             config.comm.mode != "default"
         ),
@@ -381,7 +384,6 @@ def _check_config(config: Any, resizing_option: str) -> None:
     for reason in filter(risks.get, risks):
         raise _cannot_recover(reason)
     further = {
-        "--training.enable_cpu_offload": config.training.enable_cpu_offload,
         "context parallelism": degrees.context_parallel_degree > 1,
         "quantization": has_quantization(config.model_spec.model),
     }
@@ -421,5 +423,5 @@ def _cannot_recover(reason: str) -> ConfigError:
 def _fixed_size(option: str) -> ConfigError:
     return ConfigError(
         "torchtitan can change its number of ranks only with a dense model and FSDP2 alone, "
-        f"without offloading and quantization: remove {option}, and add standby nodes"
+        f"without quantization: remove {option}, and add standby nodes"
     )

@@ -169,10 +169,3 @@ def test_a_nan_is_undone_and_data_workers_keep_their_position(launcher, referenc
 def test_another_layout_is_refused_on_fewer_ranks(launcher, kind):
     run = titan(f"--parallelism.{kind}_parallel_degree=2").run(launcher, "--min-world-size=1")
     assert run.code == 2 and "remove --min-world-size" in run.stderr, run.text()
-
-
-@pytest.mark.nightly
-def test_a_setting_without_a_risk_runs_with_one_line(launcher, references):
-    case = titan("--training.enable_cpu_offload")
-    case.assert_as_plain(references, run := case.run(launcher, FAULTS))
-    assert run.stderr.count("enable_cpu_offload is not tested") == 1, run.text()
