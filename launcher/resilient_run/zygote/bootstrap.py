@@ -42,6 +42,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 from resilient.stderr import write
+from resilient_run.workers import diagnostics
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
 from resilient_run.zygote.zygote import (
@@ -57,6 +58,9 @@ STACKS_SIGNAL = signal.SIGRTMIN + 4
 also works if a thread never releases the GIL."""
 START_S = 60.0
 """Seconds after the start of the script. A later import error may not occur again in a restart."""
+_DYING_S = 10.0
+"""The longest wait for the end of a killed data worker, whose connections have closed before."""
+_PF_EXITING = 4
 
 
 def run(launch: Launch, handover: startup.Handover) -> int:
@@ -384,8 +388,21 @@ def _end_child_handler(error: BaseException) -> None:
         RuntimeError: a data worker was killed.
     """
     if isinstance(error, (ConnectionError, EOFError)):
+        until_s = time.monotonic() + _DYING_S
+        while any(map(_is_dying, diagnostics.children(os.getpid()))) and time.monotonic() < until_s:
+            time.sleep(0.01)
         time.sleep(0.2)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+
+
+def _is_dying(pid: int) -> bool:
+    """Return whether a child has begun to exit, and the kernel has not yet reported its end."""
+    with contextlib.suppress(OSError), open(f"/proc/{pid}/stat") as file:
+        is_exiting = int(file.read().rpartition(")")[2].split()[6]) & _PF_EXITING
+        return bool(is_exiting) and not os.waitid(
+            os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT
+        )
+    return False
 
 
 def _report(error: BaseException, ran_s: float) -> None:
