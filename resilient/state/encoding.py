@@ -39,7 +39,7 @@ Get = Callable[[str, str], torch.Tensor]
 """A function (key, type of the device that the tensor was on) that returns the tensor."""
 
 _LIST, _TUPLE, _DICT, _ORDERED, _COUNTER, _DEFAULT, _SET, _FROZENSET, _DEQUE = range(9)
-_TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX = range(9, 17)
+_TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX, _OWN_DEVICE = range(9, 18)
 
 _PLAIN = frozenset({type(None), bool, float, str, bytes})
 _PLAIN_INT = _PLAIN | {int}
@@ -218,7 +218,8 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
     if kind is torch.dtype:
         return [_DTYPE, dtype_name(value)]
     if kind is torch.device:
-        return [_DEVICE, str(value)]
+        is_own = value.type != "cpu" and value == _device_of_rank
+        return [_OWN_DEVICE] if is_own else [_DEVICE, str(value)]
     if kind is deque:
         items = [pack(item, f"{path}.{index}", put) for index, item in enumerate(value)]
         return [_DEQUE, value.maxlen, *items]
@@ -269,6 +270,8 @@ def unpack(node: Node, get: Get) -> Any:
         return complex(node[1], node[2])
     if tag == _DEVICE:
         return torch.device(node[1])
+    if tag == _OWN_DEVICE:
+        return _device_of_rank
     if tag == _DTYPE:
         return dtype_of(node[1])
     if tag == _NUMPY:
@@ -276,6 +279,19 @@ def unpack(node: Node, get: Get) -> Any:
     if tag == _ARRAY:
         return numpy.frombuffer(node[3], dtype=node[1]).reshape(node[2]).copy()
     raise CheckpointCorrupt(f"the state holds an unknown tag {tag!r}")
+
+
+_device_of_rank = torch.device("cpu")
+
+
+def note_device(device: torch.device) -> None:
+    """Name the device of this rank.
+
+    A rank may continue on another device, and its tensors go there. So a saved `torch.device` that
+    is this one stands for the device of the rank that restores it.
+    """
+    global _device_of_rank
+    _device_of_rank = device
 
 
 def _unpack_items(mapping: Any, node: list[Any], start: int, get: Get) -> Any:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.state.encoding import check_tensor, decode, encode, pack, unpack
+from resilient.state.encoding import check_tensor, decode, encode, note_device, pack, unpack
 
 
 def round_trip(value):
@@ -144,3 +144,11 @@ def test_damaged_bytes():
     with pytest.raises(CheckpointCorrupt):
         tag = pack(torch.float32, "", None)[0]
         unpack([tag, "load"], lambda key, kind: None)  # torch.load is no dtype
+
+
+def test_the_device_of_a_rank_follows_it_and_other_devices_stay(monkeypatch):
+    """A metric that the loop has made would otherwise reduce on the GPU of another rank."""
+    monkeypatch.setattr("resilient.state.encoding._device_of_rank", torch.device("cuda:5"))
+    node = pack([torch.device(name) for name in ("cuda:5", "cuda:6", "cuda", "cpu")], "", None)
+    note_device(torch.device("cuda:1"))
+    assert list(map(str, unpack(node, None))) == ["cuda:1", "cuda:6", "cuda", "cpu"]
