@@ -1,4 +1,4 @@
-"""Library modules that a script imports, which other processes import before they need them.
+"""The imports of a script: which modules are its own, and when it imports a library.
 
 With transformers or scikit-learn, imports take seconds, which would add to the recovery time. So
 one worker of each node reports its modules after its first step. Spares import them while they
@@ -7,8 +7,10 @@ wait, and the zygote has a successor import them, from which all later workers a
 
 from __future__ import annotations
 
+import ast
 import contextlib
-import importlib
+import importlib.machinery
+import importlib.util
 import itertools
 import os
 import re
@@ -16,8 +18,11 @@ import sys
 import sysconfig
 import traceback
 import types
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
+
+from resilient.patches import patch
 
 MAX_CHARS = 100_000
 """The length of all names in one message. The first imports matter most: they import the others."""
@@ -34,6 +39,12 @@ IMPORTED_AHEAD = frozenset(
 )
 """Large packages that the zygote may import. Their import starts no thread and no process, and does
 not depend on the rank or on anything else that a restart changes."""
+
+_FRAMEWORKS = (
+    "accelerate", "axolotl", "deepspeed", "lightning", "lightning_fabric", "llamafactory",
+    "megatron", "pytorch_lightning", "swift", "torchtitan", "transformers", "trl",
+)  # fmt: skip
+"""People often run these from a clone, where their loops look like those of the script."""
 
 _LIBRARIES = (
     "site-packages",
@@ -106,6 +117,23 @@ def is_script_module(name: str) -> bool:
     return name in sys.modules and (is_named or (isinstance(path, str) and not is_library(path)))
 
 
+def may_be_edited(frame: types.FrameType, *, adapts: bool) -> bool:
+    """Return whether a line about this code could make its user change it.
+
+    Args:
+        adapts: the job has `--adapt`, so an installed main module is a program, and no script.
+    """
+    module = frame.f_globals.get("__name__", "")
+    is_of_program = adapts and is_library(frame.f_code.co_filename)
+    return is_script_module(module) and not is_of_program and not is_of_framework(module)
+
+
+def is_of_framework(path: str) -> bool:
+    """Return whether a dotted path begins with a framework that has not the train function."""
+    package = path.partition(".")[0]
+    return package in _FRAMEWORKS and package not in script_packages
+
+
 def is_resilient_imported() -> bool:
     """Return whether a module of the user or of a library has imported this package or `train`.
 
@@ -119,6 +147,33 @@ def is_resilient_imported() -> bool:
         if name.partition(".")[0] not in ("resilient", "resilient_run")
         for value in list(getattr(module, "__dict__", {}).values())
     )
+
+
+def find_main_spec(name: str) -> importlib.machinery.ModuleSpec:
+    """Return the module that `python -m name` runs."""
+    spec = importlib.util.find_spec(name)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = importlib.util.find_spec(f"{name}.__main__")
+    if spec is None or spec.loader is None:
+        raise ImportError(f"No module named {name}")
+    return spec
+
+
+def imports_resilient(path: str) -> bool:
+    """Return whether a main module has a statement that imports this project.
+
+    Such a module has its own train function, so `--adapt` lets it run as it is.
+    """
+    path = os.path.join(path, "__main__.py") if os.path.isdir(path) else path
+    try:
+        with open(path, "rb") as file, warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # the workers show them
+            nodes = list(ast.walk(ast.parse(file.read())))
+    except (OSError, SyntaxError, ValueError):  # the workers report this, too
+        return False
+    names = [its.name for node in nodes if isinstance(node, ast.Import) for its in node.names]
+    names += [its.module or "" for its in nodes if isinstance(its, ast.ImportFrom)]
+    return any(name.partition(".")[0] == "resilient" for name in names)
 
 
 def _newest_module() -> str:
@@ -197,6 +252,58 @@ def variables_of_script(prefixes: tuple[str, ...] = ("",)) -> dict[str, str]:
         if len(value) <= MAX_VALUE_CHARS and value.isprintable()
     }
     return dict(list(variables.items())[:MAX_VARIABLES])
+
+
+def when_imported(name: str, call: Callable[[Any], object]) -> None:
+    """Call a function with a module: at once if it is imported, and else at the end of its import.
+
+    This imports nothing, so a script can still set the variables that the import reads.
+    """
+    if (module := sys.modules.get(name)) is not None:
+        call(module)
+        return
+    _watch.calls.setdefault(name, []).append(call)
+    if _watch not in sys.meta_path:
+        sys.meta_path.insert(0, _watch)
+
+
+class _ImportWatch:
+    """A finder that lets the other finders search, and wraps the loader of an awaited module."""
+
+    def __init__(self) -> None:
+        self.calls: dict[str, list[Callable[[Any], object]]] = {}
+        self._searched: set[str] = set()  # another finder of this kind may ask this one, too
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        if name not in self.calls or name in self._searched:
+            return None
+        self._searched.add(name)
+        try:
+            spec: Any = importlib.util.find_spec(name)
+        finally:
+            self._searched.remove(name)
+        if spec is not None and spec.loader is not None:
+            patch(spec, "loader", _WatchedLoader)
+        return spec
+
+
+class _WatchedLoader:
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        spec = module.__spec__
+        module.__loader__ = self._loader
+        patch(spec, "loader", lambda _: self._loader)
+        self._loader.exec_module(module)
+        for call in _watch.calls.pop(spec.name, ()):
+            call(sys.modules[spec.name])
+
+
+_watch = _ImportWatch()
 
 
 def import_all(names: Iterable[str], stop: Callable[[], object] | None = None) -> None:

@@ -105,7 +105,7 @@ class Packages:
     ) -> list[tuple[str, Any]]:
         """Return the variables at which a search begins, each after its path."""
         home = self._home_of(inspect.unwrap(function))
-        self._own.update([_package_of(home)] if home else [])
+        self._own.update({_package_of(home)}.difference(_OWN) if home else ())
         name = getattr(function, "__name__", "main")
         return [("", home), *self.modules(), *arguments.items(), (name, function)]
 

@@ -20,6 +20,11 @@ EXIT_CODES = {
 }
 
 
+def of_status(status: int) -> int:
+    """Return the code that a shell gives a process with this `returncode`."""
+    return status if status >= 0 else 128 - status
+
+
 def exit_code(outcome: Outcome, cause: Fault | None, signum: int | None) -> int:
     """Return the exit code of resilient-run.
 
@@ -34,4 +39,4 @@ def exit_code(outcome: Outcome, cause: Fault | None, signum: int | None) -> int:
     status = cause.status if cause is not None else None
     if status is None:  # the worker has hung
         return 128 + signal.SIGKILL
-    return status or 1 if status >= 0 else 128 - status
+    return of_status(status) or 1

@@ -61,6 +61,7 @@ class Options:
         signals: the numbers of the signals in `signals_to_handle`.
         error_file: the file for the first failure of the job. "": none.
         dashboard: host and port of the page of the job. None: there is no page.
+        farewell_path: see `Farewell`. "": `resilient adapt` has not started this agent.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
     """
 
@@ -111,6 +112,8 @@ class Options:
     slow_ranks: str = "report"
     rehearse: bool = False
     new_processes: bool = False
+    adapt: bool = False
+    farewell_path: str = ""
     arena: str = "auto"
 
     @property
@@ -319,6 +322,9 @@ TABLE = {
     Option("--standalone", NODE, "Run on this node alone, without a rendezvous.", is_common=True),
     Option("--module", JOB, "Run SCRIPT as a Python module. The short form is -m."),
     Option("--no-python", JOB, "Run SCRIPT as a command, without Python."),
+    Option("--adapt", JOB, "Recover a script without @resilient.train that uses the Trainer of "
+           "Hugging Face or Lightning. Its main module is the train function, and every rank gets "
+           "a new process after a fault. A main module that imports resilient runs as it is."),
     Option("--start-method {fork,spawn,forkserver}", NODE, "With fork or forkserver, workers are "
            "forked from a process that has imported torch. With spawn, each worker is a fresh "
            "interpreter, for scripts that cannot be forked.", default="fork"),
@@ -498,7 +504,9 @@ _INTRODUCTION = """\
 usage: resilient-run [option ...] SCRIPT [argument of the script ...]
 
 Launches a distributed training script. It takes every option of torchrun. If the main function of
-the script is decorated with @resilient.train, the job continues when ranks fail.
+the script is decorated with @resilient.train, the job continues when ranks fail. A script
+with the Trainer of Hugging Face or Lightning needs only --adapt. For a program that starts torchrun
+itself, use `resilient adapt -- COMMAND`.
 
 Train on four GPUs, and write a checkpoint every 100 steps:
   resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR --checkpoint-every 100 train.py
@@ -566,6 +574,8 @@ def _check_checkpoints(args: Namespace) -> None:
 def _check_exclusions(args: Namespace) -> None:
     if args.no_python and args.module:
         raise ConfigError("--no-python and -m exclude each other: give one of them")
+    if args.no_python and args.adapt:
+        raise ConfigError("--adapt needs a Python script or module: remove --no-python")
     if args.roll_back and args.resume_from:
         raise ConfigError("--roll-back and --resume-from exclude each other: give one of them")
     if args.slow_ranks == "replace" and args.replace == "no":

@@ -28,7 +28,7 @@ from pathlib import Path
 from resilient.errors import ConfigError
 from resilient.protocol.model import Outcome
 from resilient.stderr import one_line, write
-from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.exit_codes import EXIT_CODES, of_status
 from resilient_run.health import machine_file
 
 FIRST_PORT, NUM_PORTS = 20000, 9000
@@ -45,6 +45,7 @@ REQUEUE_TRIES = 12
 _END = re.compile(
     rb"resilient-run: the job (ends|has ended with code (?P<code>\d+)(?P<stop> after a stop)?)\n"
 )
+_NEXT_JOB = b"resilient-run: the program starts its next job\n"
 _MACHINE_FILE = re.compile(rb"resilient-run: the machine file is (.*)\n")
 _USABLE = ("idle", "mix", "alloc", "comp", "plnd")
 """The states in which a node can get a job, now or later."""
@@ -158,13 +159,20 @@ def tell_end(code: int | None = None, *, was_stopped: bool = False) -> None:
         write(f"resilient-run: the job {what}" + " after a stop" * was_stopped)
 
 
+def tell_next_job() -> None:
+    """Tell `resilient-srun` that a job has ended, but not the program of `resilient adapt`."""
+    if "RESILIENT_SRUN" in os.environ:
+        write(_NEXT_JOB.decode().rstrip())
+
+
 # ---------------------------------------------------------------- in the batch script
 
 
 def main() -> int:
     """Run `resilient-run` with the same arguments on each node of the allocation.
 
-    Requeue a batch job that was asked to stop. Return the exit code of the whole job.
+    If the first argument is `adapt`, run `resilient adapt` instead. Requeue a batch job that was
+    asked to stop. Return the exit code of the whole job.
     """
     arguments, job = sys.argv[1:], os.environ.get("SLURM_JOB_ID")
     # Slurm also signals the agents. This process stays, because it must wait for their end.
@@ -198,7 +206,7 @@ def main() -> int:
     return code
 
 
-def _run_step(arguments: Sequence[str]) -> tuple[int, bool, str]:
+def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
     """Return the exit code of the job, whether it was asked to stop, and its machine file or "". If
     no agent has seen the job end, the code is that of `srun`."""
     environ = {**os.environ, "RESILIENT_SRUN": "1"}
@@ -207,7 +215,8 @@ def _run_step(arguments: Sequence[str]) -> tuple[int, bool, str]:
         environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(max(1, int(wait[1]) - MARGIN_S)))
     # Otherwise --ntasks of the allocation would count, and not --ntasks-per-node.
     num_tasks = f"--ntasks={environ['SLURM_JOB_NUM_NODES']}"
-    agent = str(Path(sys.argv[0]).with_name("resilient-run"))
+    is_program = arguments[:1] == ["adapt"]
+    agent = str(Path(sys.argv[0]).with_name("resilient" if is_program else "resilient-run"))
     command = ("srun", num_tasks, *SRUN_OPTIONS, agent, *arguments)
     ends: list[tuple[int, bool]] = []
     num_finishing, path = 0, ""
@@ -219,15 +228,22 @@ def _run_step(arguments: Sequence[str]) -> tuple[int, bool, str]:
                 ends += [(int(end["code"]), bool(end["stop"]))] if end["code"] else []
                 num_finishing += -1 if end["code"] else 1
                 signal.alarm(0 if num_finishing else MARGIN_S)
+            elif line.endswith(_NEXT_JOB):
+                num_finishing -= 1
+                signal.alarm(0)
             elif named := _MACHINE_FILE.search(line):
                 path = os.fsdecode(named[1])
-            sys.stderr.buffer.write(_MACHINE_FILE.sub(b"", _END.sub(b"", line)))
+            sys.stderr.buffer.write(
+                _MACHINE_FILE.sub(b"", _END.sub(b"", line.removesuffix(_NEXT_JOB)))
+            )
             sys.stderr.flush()
         signal.alarm(0)
+    if is_program:  # its rest runs on each node, and may fail there, or be lost with the node
+        ends = [end for end in ends if end[0]] or ([] if num_finishing else ends)
     if ends:
         return *ends[0], path
     # A node that ends by itself has this code only after a stop.
-    code = srun.returncode if srun.returncode >= 0 else 128 - srun.returncode
+    code = of_status(srun.returncode)
     return code, code == EXIT_CODES[Outcome.NOT_SAVED], path
 
 

@@ -6,10 +6,11 @@ and of `resilient.adapter.data`, and a contract in pyproject.toml holds them to 
 
 from __future__ import annotations
 
-from resilient.adapter.base import Adapter, CallPlace, check_release, note_untested
+from resilient.adapter.base import Adapter, CallPlace, Program, check_release, note_untested
 from resilient.adapter.loop import Loop, OpenSection
 from resilient.devices.timeouts import note as note_timeout
 from resilient.errors import ConfigError
+from resilient.imports import when_imported
 from resilient.patches import around, patch
 from resilient.private_names import Feature, Names, require
 from resilient.state.gather import gather
@@ -32,6 +33,7 @@ __all__ = [
     "Names",
     "OpenSection",
     "OptimizerView",
+    "Program",
     "Protectable",
     "Replicated",
     "Shard",
@@ -44,4 +46,5 @@ __all__ = [
     "note_untested",
     "patch",
     "require",
+    "when_imported",
 ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 import sys
 from collections.abc import Callable
@@ -14,6 +15,7 @@ from resilient.data.interfaces import Hooks
 from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError
 from resilient.notices import say_once
+from resilient.patches import patch
 
 
 class CallPlace(NamedTuple):
@@ -22,6 +24,43 @@ class CallPlace(NamedTuple):
     device: torch.device
     rank: int
     step: int
+
+
+class Program(NamedTuple):
+    """A main module that runs as the train function, because of `resilient-run --adapt`.
+
+    Attributes:
+        adapt: calls `job.adapt` with a trainer.
+        step: the step from which the training continues. 0: it begins.
+        choose_once: see `Loop.choose_once`.
+    """
+
+    adapt: Callable[[Any], None]
+    step: int
+    choose_once: Callable[[str, Callable[[Any], Any]], Any]
+
+    def adapt_before(self, kind: type, method: str) -> None:
+        """Adapt each new trainer of a class when the program first calls this method of it.
+
+        At that time, the constructors of all subclasses have ended, and their own versions of the
+        method have not begun. So it is the same as a line `job.adapt(trainer)` before the call.
+        """
+
+        def init(trainer: Any, *args: Any, **kwargs: Any) -> None:
+            create(trainer, *args, **kwargs)
+            adapted: list[Any] = []
+
+            def call(*args: Any, **kwargs: Any) -> Any:
+                if not adapted:
+                    # The adapter must wrap the method itself, and not the wrappers of the program.
+                    outermost = patch(trainer, method, lambda _: original)
+                    self.adapt(trainer)
+                    adapted.append(patch(trainer, method, lambda _: outermost))
+                return adapted[0](*args, **kwargs)
+
+            original = patch(trainer, method, lambda its: functools.wraps(its)(call))
+
+        create = patch(kind, "__init__", lambda its: functools.wraps(its)(init))
 
 
 class Adapter:
@@ -70,6 +109,13 @@ class Adapter:
 
     def accept_kept_loaders(self) -> None:
         """Prepare the framework for a `StandIn`, because `job.loader` has kept a loader."""
+
+    def attach(self, program: Program) -> None:
+        """Prepare the framework for a program that does not call `job.adapt` itself.
+
+        It runs once, as soon as the module of this adapter is imported. A process runs only one
+        program, so nothing must be undone.
+        """
 
     def matches(self, trainer: Any) -> bool:
         """Return whether `job.adapt(trainer)` is meant for this adapter."""

@@ -8,8 +8,9 @@ import sys
 from importlib.metadata import entry_points
 from typing import Any
 
-from resilient.adapter.base import Adapter, CallPlace
+from resilient.adapter.base import Adapter, CallPlace, Program
 from resilient.errors import ConfigError
+from resilient.imports import when_imported
 from resilient.state.objects.nested import with_parts
 
 REGISTERED = [
@@ -20,6 +21,8 @@ REGISTERED = [
     ("torch", "resilient.frameworks.accelerate:AccelerateSupport"),
     ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
+    ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),
+    ("swift.arguments.sft_args", "resilient.frameworks.programs:SwiftSupport"),
 ]
 """The module that activates each adapter, and its class. The search reads many files, so the zygote
 makes it once for all workers."""
@@ -55,6 +58,14 @@ class _Unusable(Adapter):
 def begin_call(place: CallPlace) -> None:
     for adapter in active():
         adapter.begin_call(place)
+
+
+def attach(program: Program) -> None:
+    def attach_one(kind: str, module: Any) -> None:
+        _create(kind).attach(program)
+
+    for module, kind in REGISTERED:
+        when_imported(module, functools.partial(attach_one, kind))
 
 
 def accept_kept_loaders() -> None:

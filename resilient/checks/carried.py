@@ -10,7 +10,7 @@ So the line comes before the change, and also if only one rank will make it. The
 show other changes in place.
 
 A line must be worth reading. So a variable is not named if it only goes into a log, or if its first
-value comes from a clock or from the position of the job.
+value comes from a clock or from the position of the job. The script can also mark it as handled.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import linecache
 import re
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from types import FrameType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -45,8 +45,9 @@ from resilient.checks.loop_source import (
     written_parts,
 )
 from resilient.data.variables import Writes
-from resilient.imports import is_script_module
+from resilient.imports import is_script_module, may_be_edited
 from resilient.protocol.check_records import LOST_TENSORS
+from resilient.protocol.startup import read_settings
 from resilient.state.objects.marks import MAX_COMPARED, glance_at, has_tensors, ids_in, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
@@ -65,10 +66,16 @@ class CarriedVariables:
 
     Args:
         is_restored: returns whether a value shares its memory with a protected tensor.
+        handled: the names that get no line. The script may still add some.
     """
 
-    def __init__(self, protected: Iterable[Any], is_restored: Callable[[Any], bool]) -> None:
-        self._protected, self._is_restored = list(protected), is_restored
+    def __init__(
+        self,
+        protected: Iterable[Any],
+        is_restored: Callable[[Any], bool],
+        handled: Collection[str] = (),
+    ) -> None:
+        self._protected, self._is_restored, self._handled = list(protected), is_restored, handled
         self._parse = functools.cache(ast.parse)
         self._ids: set[int] = set()  # of the protected objects and their parts
         self._marks: dict[tuple[int, str], Any] = {}  # by the line of the loop, and the variable
@@ -89,7 +96,7 @@ class CarriedVariables:
         self._steps.add(step)
         self._ids, self._has_loop = ids_in(self._protected), False
         for its, _ in reversed(list(traceback.walk_stack(frame))):
-            if is_script_module(its.f_globals.get("__name__", "")):
+            if may_be_edited(its, adapts=read_settings().adapts):
                 self._look_at(its)
         return None if len(self._steps) < 2 else self._lines()
 
@@ -124,7 +131,7 @@ class CarriedVariables:
         self._has_loop = True
         # If the innermost loop is asking for its next item, it is the loop over the batches.
         is_asking = isinstance(loop, ast.For) and line <= (loop.iter.end_lineno or 0)
-        used = live.in_bodies.get(loop, frozenset()) - logged
+        used = live.in_bodies.get(loop, frozenset()).difference(logged, self._handled)
         if is_asking and (advice := restarting(loop, used)):
             self._counters.add(f"{place}: {advice}")
         if is_asking:
@@ -243,6 +250,8 @@ class CarriedVariables:
         """Return one line for each finding."""
         lines = []
         for name, (place, remedy) in self._carried.items():
+            if name in self._handled:
+                continue
             line = (
                 f"{place}: this loop carries {name} from step to step without protection, so a "
                 f"fault would reset it. {remedy}"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -49,7 +49,7 @@ class ScriptChecks:
 
     Args:
         objects: the protected objects by name.
-        is_restored: see `CarriedVariables`.
+        is_restored, handled: see `CarriedVariables`.
     """
 
     def __init__(
@@ -58,13 +58,14 @@ class ScriptChecks:
         generation_context: GenerationContext,
         steps: Steps,
         is_restored: Callable[[Any], bool],
+        handled: Collection[str] = (),
     ) -> None:
         self._objects, self._steps = objects, steps
         # These optimizers may step.
         self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
         self._has_checked_first_step = False
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
-        carried = CarriedVariables(objects.values(), is_restored)
+        carried = CarriedVariables(objects.values(), is_restored, handled)
         self._carried = carried if self._is_first_rank else None
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):

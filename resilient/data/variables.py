@@ -592,6 +592,8 @@ class Writes(Fields):
         if not self._is_due:  # else the code before the batches has made them, which runs again
             self._name_lost(self._of_script(changed))
         unread = self._of_script({key for key, hashed in self._hashes.items() if not hashed})
+        # A tokenizer of transformers only remembers the arguments of its constructor there.
+        unread = {key for key in unread if not key.endswith(".init_kwargs")}
         if unread and says_limits:
             say(
                 f"the training continues with {self.listed(unread)} as the set-up makes it, "

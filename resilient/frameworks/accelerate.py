@@ -27,11 +27,13 @@ from resilient.adapter import (
     ConfigError,
     Internals,
     Loop,
+    Program,
     Replicated,
     around,
     note_timeout,
     patch,
     require,
+    when_imported,
 )
 from resilient.adapter.data import (
     Division,
@@ -84,6 +86,12 @@ class AccelerateSupport(Adapter):
         if (accelerate := sys.modules.get("accelerate")) is not None:
             _accept_job_loaders(accelerate.Accelerator)
             _find_accelerators(accelerate.Accelerator)
+
+    def attach(self, program: Program) -> None:
+        when_imported("accelerate.state", lambda its: _note_timeouts(its.PartialState))
+        when_imported(
+            "transformers.trainer", lambda its: program.adapt_before(its.Trainer, "train")
+        )
 
     def matches(self, trainer: Any) -> bool:
         return isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))

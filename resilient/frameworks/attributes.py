@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 from resilient.adapter import Attributes
 from resilient.frameworks.names import packages_of
@@ -13,6 +13,23 @@ _BASES = ("builtins", "abc", "typing", "torch")
 
 NAME = "attributes"
 """The name under which an adapter protects the result of `script_attributes`."""
+
+
+class ProgramParts(NamedTuple):
+    """The parts that a program adds to its framework, as programs.py knows them.
+
+    Attributes:
+        without_state: the modules whose objects only log, or only create other objects.
+        restored: further attributes of the trainer's state, which all ranks share.
+        skipped: the attributes of the trainer or of its state that are no state.
+    """
+
+    without_state: set[str]
+    restored: set[str]
+    skipped: set[str]
+
+
+OF_PROGRAM = ProgramParts(set(), set(), set())
 
 
 def script_attributes(
@@ -31,7 +48,8 @@ def script_attributes(
             owners[name] = value
         elif packages[0] in frameworks:
             settings[name] = value
-    return Attributes(owners, frameworks, settings)
+    frameworks = *frameworks, *OF_PROGRAM.without_state
+    return Attributes(owners, frameworks, settings, OF_PROGRAM.skipped)
 
 
 def by_class(objects: Iterable[Any]) -> dict[str, Any]:

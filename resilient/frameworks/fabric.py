@@ -19,7 +19,17 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, RandomSampler
 
-from resilient.adapter import Adapter, CallPlace, Internals, Loop, note_timeout, patch, require
+from resilient.adapter import (
+    Adapter,
+    CallPlace,
+    Internals,
+    Loop,
+    Program,
+    note_timeout,
+    patch,
+    require,
+    when_imported,
+)
 from resilient.adapter.data import Division, EpochSampler, Hooks, Indexed, JobLoader
 from resilient.frameworks import lightning_files
 from resilient.frameworks.names import of_fabric, of_lightning, packages_of, require_release
@@ -64,6 +74,15 @@ class LightningSupport(Adapter):
 
     def accept_kept_loaders(self) -> None:
         _watch()
+
+    def attach(self, program: Program) -> None:
+        def watch(package: Any) -> None:
+            _watch()
+            lightning_files.keep_rows(continues=program.step > 0)
+            program.adapt_before(package.Trainer, "fit")
+
+        for name in ("lightning.pytorch", "pytorch_lightning"):
+            when_imported(name, watch)
 
     def matches(self, trainer: Any) -> bool:
         return bool(_package_of(trainer)) and hasattr(trainer, "fit_loop")

@@ -40,7 +40,7 @@ from resilient.adapter.data import (
     skip_first_draw,
 )
 from resilient.frameworks.accelerate import is_early, prepare
-from resilient.frameworks.attributes import NAME, by_class, script_attributes
+from resilient.frameworks.attributes import NAME, OF_PROGRAM, by_class, script_attributes
 from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.names import packages_of
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
@@ -89,6 +89,7 @@ class _HuggingFaceState(Replicated):
             self._history += [json.dumps(entry, default=float) for entry in new]
             self._log = "\n".join(self._history)
         fields = [field.name for field in dataclasses.fields(state)]
+        fields += sorted(OF_PROGRAM.restored & vars(state).keys())
         return {
             "state": {name: getattr(state, name) for name in fields if name not in _OF_RANK},
             "log": self._log,
@@ -190,6 +191,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._begin_epoch = patch(
             trainer.callback_handler, "on_epoch_begin", lambda _: self.begin_epoch
         )
+        patch(trainer, "_load_rng_state", around(_load_rng_state))
         if hasattr(trainer, "get_resumed_dataloader"):  # since transformers 5.25
             patch(trainer, "get_resumed_dataloader", around(_skip_first_batches))
         # The first callback, so that the others find the restored state.
@@ -224,10 +226,10 @@ class HuggingFaceAdapter(TrainerCallback):
         self._keep_run_directory()
         return self._train(resume_from_checkpoint, *args, **kwargs)
 
-    def get_train_dataloader(self) -> Any:
-        """Replaces `Trainer.get_train_dataloader`."""
-        if not self._wants_loader:
-            return self._make_loader()  # the script reads it by itself, as for an evaluation
+    def get_train_dataloader(self, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `Trainer.get_train_dataloader`. That of a subclass may take arguments."""
+        if not self._wants_loader:  # the script reads it by itself, as for an evaluation
+            return self._make_loader(*args, **kwargs)
         notes: list[tuple[Any, Any, list[int]]] = []
 
         def note(prepare: Any, plain: Any, *args: Any, **kwargs: Any) -> Any:
@@ -238,7 +240,7 @@ class HuggingFaceAdapter(TrainerCallback):
         trainer = self._trainer
         with ExitStack() as block:
             patch(trainer.accelerator, "prepare_data_loader", around(note), until=block)
-            loader: Any = self._make_loader()
+            loader: Any = self._make_loader(*args, **kwargs)
         plain, is_same = loader, False
         for given, prepared, settings in notes:
             if prepared is loader:
@@ -291,7 +293,11 @@ class HuggingFaceAdapter(TrainerCallback):
         if state.global_step:
             self._skip_to_checkpoint()
         self._state.steps_per_epoch = self._steps_per_epoch
-        callbacks = trainer.callback_handler.callbacks
+        callbacks = [
+            callback
+            for callback in trainer.callback_handler.callbacks
+            if type(callback).__module__ not in OF_PROGRAM.without_state
+        ]
         others = [callback for callback in callbacks if not isinstance(callback, ExportableState)]
         objects = {
             **trained_objects(trainer),
@@ -300,7 +306,9 @@ class HuggingFaceAdapter(TrainerCallback):
             "sums": self._sums,
             NAME: script_attributes([trainer, *others], _PACKAGES, **_options_of(trainer)),
             "internals": Internals(
-                _PACKAGES, {"trainer": trainer, **by_class(callbacks)}, skipped=["control"]
+                _PACKAGES,
+                {"trainer": trainer, **by_class(callbacks)},
+                skipped=["control", *OF_PROGRAM.restored, *OF_PROGRAM.skipped],
             ),
         }
         if trainer.accelerator.scaler is not None:
@@ -387,10 +395,12 @@ class HuggingFaceAdapter(TrainerCallback):
             if trainer.control.should_training_stop or trainer.control.should_epoch_stop:
                 kwargs["steps_trained_in_current_epoch"] = kwargs["steps_in_epoch"]
             trainer.args.ignore_data_skip = False
-            # The trainer finds no random numbers there, because the job has restored them already.
-            kwargs["resume_from_checkpoint"] = os.devnull
+            kwargs["resume_from_checkpoint"] = os.devnull  # see `_load_rng_state`
             self._continues = False
-        self._run_epoch(*args, **kwargs)
+        with ExitStack() as block:  # a program may have replaced this function for its loaders
+            skip = around(_skip_first_batches)
+            patch(transformers.trainer, "skip_first_batches", skip, until=block)
+            self._run_epoch(*args, **kwargs)
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._job.end_batches()
@@ -523,7 +533,11 @@ def _skip_first_batches(skip: Any, dataloader: Any, *args: Any, **kwargs: Any) -
     return skip(dataloader, *args, **kwargs)
 
 
-patch(transformers.trainer, "skip_first_batches", around(_skip_first_batches))
+def _load_rng_state(load: Any, checkpoint: str | None) -> None:
+    """Replaces the method of the trainer, which would warn that it finds no random numbers after a
+    recovery. The job has restored them."""
+    if checkpoint != os.devnull:
+        load(checkpoint)
 
 
 def _without_labels(data: Any) -> Any:

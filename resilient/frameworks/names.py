@@ -38,7 +38,7 @@ ACCELERATE: Names = {"accelerate/state": "_reset_state _shared_state"}
 ARGUMENTS: Names = {"transformers/training_args": "_setup_devices"}
 TRAINER: Names = {
     "transformers/trainer": "_globalstep_last_logged _maybe_log_save_evaluate _prepare_inputs "
-    "_run_epoch _total_loss_scalar _tr_loss _initial_num_input_tokens_seen",
+    "_run_epoch _total_loss_scalar _tr_loss _initial_num_input_tokens_seen _load_rng_state",
 }
 ROLLOUTS: dict[str, Names] = {
     "GRPOTrainer": {"trl/trainer/grpo_trainer": "_buffered_inputs _step"},
@@ -48,6 +48,20 @@ ADAPTIVE_ENTROPY: Names = {"trl/trainer/grpo_trainer": "_last_world_entropy entr
 SUMS_OF_TRL = Feature(
     "the values that TRL logs may begin again after a recovery",
     {"trl/trainer/sft_trainer": "_metrics _total_train_tokens"},
+)
+FILES_OF_LLAMA_FACTORY = Feature(
+    "LLaMA-Factory may begin its log again after a recovery",
+    {
+        "llamafactory/hparams/parser": "CHECKPOINT_NAMES",
+        "llamafactory/train/callbacks": "LogCallback on_init_end on_log thread_pool",
+    },
+)
+FILES_OF_SWIFT = Feature(
+    "ms-swift may make a further directory in each recovery",
+    {
+        "swift/arguments/sft_args": "add_version_to_work_dir",
+        "swift/trainers/mixin": "_optimizer_ori last_model_checkpoint",
+    },
 )
 
 

@@ -56,6 +56,7 @@ from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.setup.loop_changes import LoopChanges
 from resilient.state.copies.checkpoint_reader import newest_objects
+from resilient.state.encoding import note_device
 from resilient.state.gather import make_own_group, maxima, reduce_words
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
@@ -81,6 +82,7 @@ class TrainCall:
     Attributes:
         first_values: None if this process calls the train function only once.
         loop_changes: None in a rehearsal, and without an agent.
+        handled_names: the arguments of `job.mark_handled`.
     """
 
     is_rehearsal = False
@@ -89,6 +91,7 @@ class TrainCall:
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.context, self.generation_context, self.device = context, generation_context, device
+        note_device(device)
         self.steps = Steps(context, generation_context, device)
         self.result = Result(context, generation_context, self.steps)
         self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
@@ -102,6 +105,7 @@ class TrainCall:
         )
         self.first_values: FirstValues | None = None
         self.loop_changes: LoopChanges | None = None
+        self.handled_names: set[str] = set()
         self._checks: ScriptChecks | None = None
         self._other_reads: OtherReads | None = None
         self._mesh: DeviceMesh | None = None
@@ -383,9 +387,11 @@ class TrainCall:
             mark_as_stepped(optimizer)
         if self.loop_changes is not None:
             watched = self.first_values.watched_ids() if self.first_values else ()
-            self.loop_changes.begin(objects, watched)
+            self.loop_changes.begin(objects, watched, self.handled_names)
         is_restored = context.protected.rank_state.is_restored_tensor
-        self._checks = ScriptChecks(objects, self.generation_context, steps, is_restored)
+        self._checks = ScriptChecks(
+            objects, self.generation_context, steps, is_restored, self.handled_names
+        )
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)

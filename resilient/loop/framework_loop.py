@@ -147,7 +147,7 @@ class FrameworkLoop:
         self._call.monitors.verify()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
-        return self._steps.sections.begin(name, may_write=may_write)
+        return self._steps.sections.begin(name, may_write=may_write, is_repeated=True)
 
     def end_batches(self) -> None:
         self._steps.end_batches()

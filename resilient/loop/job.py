@@ -29,6 +29,7 @@ from resilient.data.kept import (
 )
 from resilient.data.loader import JobLoader
 from resilient.data.reader import is_builtin_iterator
+from resilient.errors import ConfigError
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
@@ -323,6 +324,23 @@ class Job:
 
     # ------------------------------------------------------------ in the loop
 
+    def mark_handled(self, *names: str) -> None:
+        """Say that the script itself restores or recomputes these variables after a fault.
+
+        The job then says no line about them, such as "this loop carries x from step to step
+        without protection". It protects nothing more, so test the script with `resilient check`.
+        Call this before the first step.
+
+        Args:
+            names: of the variables, as these lines show them.
+
+        Raises:
+            ConfigError: an argument is no name.
+        """
+        if not all(isinstance(name, str) for name in names):
+            raise ConfigError('job.mark_handled() takes names, as in job.mark_handled("loss")')
+        self._call.handled_names.update(names)
+
     def commit(self) -> None:
         """Commit the step that a protected optimizer has made.
 
@@ -480,3 +498,8 @@ class Job:
         is written to disk. The exit code is 75, and the next start continues from there.
         """
         self._call.stop()
+
+
+def call_of(job: object) -> TrainCall | None:
+    """Return the call behind a job, or None for the plain job of `resilient check`."""
+    return job._call if isinstance(job, Job) else None

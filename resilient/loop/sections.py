@@ -156,13 +156,25 @@ class Sections:
         return self._context.page.read().activity is Activity.SECTION
 
     def begin(
-        self, name: str, timeout_s: float | None = None, *, may_write: bool = True
+        self,
+        name: str,
+        timeout_s: float | None = None,
+        *,
+        may_write: bool = True,
+        is_repeated: bool = False,
     ) -> Section:
         """Begin a section; see `Section`."""
         if name != AFTER_BATCHES:  # else `Steps` has done this, before it has changed its phase
             self._context.protected.context.settle()
         self._has_begun_one = True
-        return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
+        return Section(
+            self._context,
+            self._votes,
+            name,
+            timeout_s,
+            may_write=may_write,
+            is_repeated=is_repeated,
+        )
 
     @contextmanager
     def once(self, name: str, timeout_s: float | None, *, is_repeated: bool) -> Iterator[None]:
@@ -220,6 +232,7 @@ class Section(AbstractContextManager["Section"]):
         name: shown in the report, and in messages about hanging ranks.
         timeout_s: seconds without progress after which a rank counts as hanging. None: the default.
         may_write: the section may change parameters, so the copies of them must end first.
+        is_repeated: an adapter runs it again if the job returns to a state without its changes.
     """
 
     def __init__(
@@ -230,8 +243,9 @@ class Section(AbstractContextManager["Section"]):
         timeout_s: float | None,
         *,
         may_write: bool = True,
+        is_repeated: bool = False,
     ) -> None:
-        self._context, self._votes = context, votes
+        self._context, self._votes, self._is_repeated = context, votes, is_repeated
         self._outside = context.page.read()
         if may_write and self._outside.activity is not Activity.SECTION:
             context.protected.sections.begin()
@@ -263,7 +277,7 @@ class Section(AbstractContextManager["Section"]):
                     protected.sections.prepare()
             is_complete = self._votes.wait_for_all(place)
             if is_outermost:
-                protected.sections.end(is_complete=is_complete)
+                protected.sections.end(is_complete=is_complete, is_repeated=self._is_repeated)
         return is_complete
 
     def rewind_random(self) -> None:

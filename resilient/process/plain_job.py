@@ -196,6 +196,9 @@ class PlainJob:
     def roll_back(self, num_steps: int, skip: range | None = None) -> None:
         pass
 
+    def mark_handled(self, *names: str) -> None:
+        pass
+
     def log(self, **values: Any) -> None:
         pass
 

@@ -167,7 +167,7 @@ def train(
         calls.append(None)
         preamble.end()
         CODE.reach_train_function()
-        imports.script_packages.add(fn.__module__.partition(".")[0])
+        imports.script_packages.update({fn.__module__.partition(".")[0]} - {"resilient"})
         if (trial := read_trial()) is not None and diloco is None:
             from resilient.process import plain_job  # it imports the slow compiler of torch
 
@@ -227,6 +227,9 @@ def train(
 
 def _refusal_of_exit(error: SystemExit, call: TrainCall) -> ConfigError:
     """Return the error for a call of `sys.exit` in the train function."""
+    if startup.read_settings().adapts:
+        refusal = ConfigError(f"the program has called sys.exit({error.code!r})")
+        return refusal.with_traceback(error.__traceback__)
     frames = traceback.extract_tb(error.__traceback__)
     advice = "Use `return` to end the function, or raise an exception"
     if failure.exit_code_of(error) and not call.is_on_probation:
@@ -340,6 +343,11 @@ def _run(
     is_ready = bool(_waited)
     client = _waited.pop() if is_ready else AgentClient.from_environment()
     if client is None:
+        if _was_called and startup.read_settings().adapts:
+            raise ConfigError(
+                "the program has a train function of its own: add `import resilient` to its main "
+                "module, or start it without --adapt"
+            )
         if _was_called:
             raise ConfigError(
                 "a job can call only one train function, and only once. To train several models, "
@@ -503,6 +511,14 @@ def outlast_preamble(error: Exception) -> None:
         client.restore_signals()
 
 
+def _safe_to_import(modules: Iterable[str]) -> Iterable[str]:
+    """Return the modules that a waiting worker may import. The imports of a program may read the
+    rank, which a spare lacks."""
+    if not startup.read_settings().adapts:
+        return modules
+    return [its for its in modules if its.partition(".")[0] in ("torch", *imports.IMPORTED_AHEAD)]
+
+
 def _abort_collectives(call: TrainCall | None, error: BaseException) -> None:
     """Free the device after an error, because it may wait for a rank that is dead."""
     if call is not None and call.context.protected.context.verdict is not None:
@@ -583,7 +599,7 @@ class _Worker:
             if isinstance(order, wire.Start):
                 self._enter(order, predecessor)
             elif isinstance(order, wire.Import):
-                imports.import_all(order.modules, stop=client.has_order)
+                imports.import_all(_safe_to_import(order.modules), stop=client.has_order)
                 if order.rehearsal is not None:
                     self._rehearse(order.rehearsal)
             else:

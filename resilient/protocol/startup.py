@@ -84,6 +84,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         grace_s: the value of `--shutdown-timeout`.
         interrupt_timeout_s, kill_timeout_s: see `Config`.
         new_processes: no process calls the train function twice.
+        adapts: the main module is the train function.
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
         job_directory: the temporary directory of the job on this node. "": there is none.
@@ -100,6 +101,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     wait_timeout_s: float = 0.0
     grace_s: float = 30.0
     new_processes: bool = False
+    adapts: bool = False
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()
     job_directory: str = ""

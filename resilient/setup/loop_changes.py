@@ -17,6 +17,7 @@ import numpy
 import torch
 from torch import nn
 
+from resilient.imports import is_of_framework
 from resilient.packages import Packages
 from resilient.setup.first_values import OF_PYTHON, restored_ids
 from resilient.setup.holders import MAX_OPENED_ITEMS, GeneratorState, HolderTable, Reference
@@ -44,13 +45,21 @@ class LoopChanges:
         self._before: _Hashes = {}
         self._unread: set[str] = set()
         self._named: set[str] = set()
+        self._handled: Collection[str] = ()
 
-    def begin(self, protected: Mapping[str, Any], watched: Collection[int] = ()) -> None:
+    def begin(
+        self,
+        protected: Mapping[str, Any],
+        watched: Collection[int] = (),
+        handled: Collection[str] = (),
+    ) -> None:
         """Read the values with which the loop begins.
 
         Args:
             watched: the ids of the objects whose changes `FirstValues` will name.
+            handled: the paths that get no line, with all their parts. The script may add more.
         """
+        self._handled = handled
         methods = random.seed, numpy.random.rand
         generators = torch.default_generator, *(getattr(f, "__self__", None) for f in methods)
         tops = [value for value in protected.values() if isinstance(value, nn.Module)]
@@ -93,6 +102,9 @@ class LoopChanges:
     def _take_new(self, paths: set[str]) -> str:
         """Return those paths that have had no line. One stands for the many parts of an object."""
         by_variable: dict[tuple[str, ...], str] = {}
+        handled = tuple(f"{name}." for name in self._handled)
+        paths = {path for path in paths if not f"{path}.".startswith(handled)}
+        paths = {its for its in paths if not is_of_framework(its)}  # the user cannot protect these
         for path in sorted(paths - self._named):
             by_variable.setdefault(tuple(n for n in path.split(".")[:2] if not n.isdigit()), path)
         self._named |= paths

@@ -88,12 +88,13 @@ class Agent:
     Attributes:
         has_seen_end: the whole job has ended, and not only this node.
         was_stopped: it was asked to stop.
+        was_drained: `resilient drain` has taken this node out of the job.
     """
 
     def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
         self.options = options
         self.zygote = zygote
-        self.console = Console()
+        self.console = Console(is_program=options.adapt)
         self.reminder = Reminder("the directories of the logs and checkpoints", self.console.say)
         self.logs = Logs(options)
         max_ranks = options.num_slots * options.config.max_nodes
@@ -157,7 +158,7 @@ class Agent:
             timeout_s=options.config.start_s,
         )
         self.records = MachineRecords(options.machine_file, self.console.say)
-        self.has_seen_end = self.was_stopped = False
+        self.has_seen_end = self.was_stopped = self.was_drained = False
         self.leading: Leading | None = None
         self.meeting: RendezvousSession | None = None
         self.survey = copy_survey.CopySurvey(
@@ -299,7 +300,8 @@ class Agent:
         self.reminder.begin("the upload of the last checkpoint")
         await self.copies.finish()
         code = exit_code(end.outcome or Outcome.UNRECOVERABLE, end.cause, end.signum)
-        return slurm.code_after_drain(code) if end.by_command else code
+        self.was_drained = end.by_command
+        return code
 
     async def _wait_for(self, what: str, *futures: asyncio.Future[Any]) -> None:
         """Wait until one of these futures or the job is done. For `what`, see `Reminder`."""
@@ -404,9 +406,21 @@ class Agent:
                 self.console.say(f"FAILED: {fault_text(end.cause, with_message=True)}")
                 self.console.say(place_text(end.cause))
             self.console.say(end.reason)
-        if end.outcome is Outcome.DONE and not self.options.rendezvous.has_peers:
-            for spec in self.pool.injected.missed():
-                self.console.say(f"--inject {spec} did not happen: no rank came to this place")
+        if end.outcome is Outcome.DONE:
+            self._tell_unused_options(leads)
+
+    def _tell_unused_options(self, leads: bool) -> None:
+        """Keep the user from taking a job for a practice, or for one that can be continued."""
+        plan, ranks, where = self.pool.plan, None, ""
+        if self.options.rendezvous.has_peers:  # the other nodes speak for their ranks
+            ranks, where = [*plan.ranks_on(self.options.node)] if plan else [], " of this node"
+            max_ranks = self.options.num_slots * self.options.config.max_nodes
+            ranks += range(plan.world_size, max_ranks) if plan and leads else ()
+        for spec in self.pool.injected.missed(ranks):
+            self.console.say(f"--inject {spec} did not happen: no rank{where} came to this place")
+        job = self.leading.job if self.leading is not None else None
+        if self.options.checkpoint_dir and job is not None and job.persisted_step is None:
+            self.console.say("--checkpoint-dir had no effect: the job has made no protected step")
 
     def _on_bug(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         """End the job after an exception in a callback, which is a bug of resilient-run."""
@@ -869,4 +883,4 @@ def _expects_train_function(options: Options) -> bool:
         with suppress(OSError), open(options.launch.target, "rb") as file:
             if b"@resilient.train" in file.read(1 << 20):
                 return True
-    return bool(options.checkpoint_dir)
+    return options.adapt or bool(options.checkpoint_dir)

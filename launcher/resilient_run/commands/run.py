@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from resilient.code.loading import CODE
 from resilient.errors import ConfigError
 from resilient.host_memory import save_addresses
+from resilient.imports import find_main_spec, imports_resilient
 from resilient.patches import around, patch
 from resilient.protocol import injections
 from resilient.protocol.model import START_S, Config, Outcome
@@ -36,6 +37,8 @@ from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
 from resilient.torch_private.names import check_torch
 from resilient_run import slurm
+from resilient_run.commands.adapt import jobs
+from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.health import custom_checks, machine_file
@@ -117,8 +120,14 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
         code = agent.run()
         if agent.has_seen_end:
             slurm.tell_machine_file(options.machine_file)
+        if options.farewell_path:  # `resilient adapt` speaks to Slurm when its program has ended
+            end = Farewell.STOPPED if agent.was_stopped else Farewell.ENDED
+            farewell = end if agent.has_seen_end else Farewell.NONE
+            (Farewell.DRAINED if agent.was_drained else farewell).write(options.farewell_path)
+            return code
+        if agent.has_seen_end:
             slurm.tell_end(code, was_stopped=agent.was_stopped)
-        return code
+        return slurm.code_after_drain(code) if agent.was_drained else code
     except ConfigError as error:
         return _fail(error)
     except Exception:
@@ -200,6 +209,9 @@ def parse(arguments: Sequence[str]) -> Options:
     has_nnodes = bool(args.nnodes)
     read_values(args)
     slurm.complete_options(args, os.environ, has_nnodes=has_nnodes)
+    number, _, args.farewell_path = os.environ.pop(JOB_VARIABLE, "").partition(" ")
+    if number:
+        jobs.keep_apart(args, int(number))
     options = _make_options(args)
     if options.num_slots > 1 and "OMP_NUM_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = "1"
@@ -359,13 +371,15 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
         if shutil.which(target) is None:
             raise ConfigError(f"there is no command {target!r} that can be executed")
     elif kind == "module":
-        _check_module(target)
+        _find_module(target)
     elif not os.path.exists(target):
         raise ConfigError(f"there is no script {target!r} (in {os.getcwd()})")
     elif os.path.isfile(target) and not os.access(target, os.R_OK):
         raise ConfigError(f"the script {target!r} cannot be read")
     elif os.path.isdir(target) and not os.path.exists(os.path.join(target, "__main__.py")):
         raise ConfigError(f"{target!r} is a directory without a __main__.py: give a script")
+    if args.adapt and imports_resilient(_find_module(target) if args.module else target):
+        args.adapt = False
     method = "fork" if args.start_method == "forkserver" else args.start_method
     python = os.environ.get("PYTHON_EXEC")
     if python and kind != "command":
@@ -382,13 +396,12 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
     )
 
 
-def _check_module(name: str) -> None:
-    from resilient_run.zygote.bootstrap import find_main_spec
-
+def _find_module(name: str) -> str:
+    """Return the file that `python -m name` runs."""
     CODE.watch(name)  # the search imports the packages above the module, which workers inherit
     sys.path.insert(0, os.getcwd())
     try:
-        find_main_spec(name)
+        return str(find_main_spec(name).origin)
     except (ImportError, ValueError, AttributeError):
         raise ConfigError(f"there is no module {name!r} that python -m could run") from None
     finally:

@@ -1,5 +1,6 @@
-"""The `resilient` command. It checks scripts, and reads the files of jobs.
+"""The `resilient` command. It runs programs, checks scripts, and reads the files of jobs.
 
+    resilient adapt -- COMMAND      run a program that starts torchrun itself, with recovery
     resilient check SCRIPT [ARGS]   test whether a script trains the same model with faults
     resilient report LOGDIR         show the faults and recoveries of a job, and the time lost
     resilient status [LOGDIR]       the same for a running job, with the step of each rank
@@ -14,7 +15,8 @@
 
 The exit code is 0, or 1 if a run differs, if a checkpoint is damaged, if the node should not train,
 if it cannot leave, or if the job keeps its old code. It is 2 after a mistake of the user, which one
-line describes. It is 3 if the result of an update is not known.
+line describes. It is 3 if the result of an update is not known. `resilient adapt` has the exit
+code of its job or its program.
 """
 
 from __future__ import annotations
@@ -38,6 +40,7 @@ from resilient.state.copies.checkpoint_files import (
 )
 from resilient.stderr import printable, say
 from resilient_run.commands import control, doctor, plan, report
+from resilient_run.commands.adapt import command as adapt_command
 from resilient_run.commands.check import command as check_command
 from resilient_run.health import machine_file
 
@@ -47,11 +50,9 @@ _CHECKPOINT_ROW = "{:>10}  {:>8}  {:>10}  {:>5}  {}"
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return the exit code."""
-    arguments = _parser().parse_args(argv)
-    command: Callable[[argparse.Namespace], int] = arguments.command
     code = 0
     try:
-        code = command(arguments)
+        code = _run(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
     except ConfigError as error:
         say(str(error))
@@ -63,12 +64,23 @@ def main(argv: Sequence[str] | None = None) -> int:
     return code
 
 
+def _run(words: list[str]) -> int:
+    if words[:1] == ["adapt"] and words[1:2] not in (["-h"], ["--help"]):
+        return adapt_command.main(words[1:])
+    arguments = _parser().parse_args(words)
+    arguments.words = words
+    command: Callable[[argparse.Namespace], int] = arguments.command
+    return command(arguments)
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="resilient", description="Checks scripts, and reports on the jobs of resilient-run."
+        prog="resilient",
+        description="Runs programs, checks scripts, and reports on the jobs of resilient-run.",
     )
     parser.add_argument("--version", action="version", version=f"resilient {_version()}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
+    adapt_command.add_commands(commands)
     check_command.add_commands(commands)
     report.add_commands(commands)
     control.add_commands(commands)

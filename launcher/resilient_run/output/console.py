@@ -93,9 +93,13 @@ class StepTimer:
 
 
 class Console:
-    """Prints events, the progress line and the report."""
+    """Prints events, the progress line and the report.
 
-    def __init__(self, stream: TextIO | None = None) -> None:
+    Args:
+        is_program: the job has `--adapt`, so advice about its train function would not help.
+    """
+
+    def __init__(self, stream: TextIO | None = None, *, is_program: bool = False) -> None:
         self._terminal = stream or sys.stderr  # only for questions, because a write may block
         self._stream = NonblockingStream(self._terminal)
         self._num_rows = 0  # of the terminal, while the progress line has the last one
@@ -103,7 +107,7 @@ class Console:
         self._timer = StepTimer()
         self._summarizer = Summarizer()  # so a recovery has the same duration as in the report
         self._told: set[FaultKind | Worker | None] = set()  # what was named since the last plan
-        self._has_told_set_up = self._told_network = False
+        self._has_told_set_up, self._told_network = is_program, False
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
         self._awaited_outage = ""  # the kind of error of the last line about the current outage

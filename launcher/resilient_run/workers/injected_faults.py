@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -101,6 +101,15 @@ class InjectedFaults:
                 result = replace(result, problem=f"{where}: its device fails (injected fault)")
         return result
 
-    def missed(self) -> list[str]:
-        """Return the faults that have not happened. Call this after all workers have ended."""
-        return [spec for index, spec in enumerate(self._specs) if index not in self._began_s]
+    def missed(self, ranks: Collection[int] | None = None) -> list[str]:
+        """Return the faults that have not happened. Call this after all workers have ended.
+
+        Args:
+            ranks: only the faults that may hit one of these count. None: all count.
+        """
+        return [
+            spec
+            for index, (spec, fault) in enumerate(zip(self._specs, self._faults, strict=True))
+            if index not in self._began_s
+            if ranks is None or (ranks and fault.rank in (None, *ranks))
+        ]

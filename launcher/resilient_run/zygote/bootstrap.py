@@ -15,9 +15,9 @@ import atexit
 import contextlib
 import errno
 import faulthandler
+import functools
 import gc
 import importlib.machinery
-import importlib.util
 import io
 import json
 import os
@@ -168,18 +168,21 @@ def _end_children_with_worker() -> None:
 def _count_optimizer_steps(handover: startup.Handover) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
+    from resilient.process import first_step
     from resilient.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)  # `@resilient.train` ends its process groups in another way
     tick = Page(handover.page_fd).tick
-    has_reported = handover.local_rank != 0
+    has_stepped = False
 
     def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
-        nonlocal has_reported
+        nonlocal has_stepped
         tick()
-        if not has_reported:
-            has_reported = True
-            _report_imports(handover.socket_fd)
+        if not has_stepped:
+            has_stepped = True
+            first_step.look()
+            if handover.local_rank == 0:
+                _report_imports(handover.socket_fd)
 
     register_optimizer_step_post_hook(hook)
 
@@ -292,7 +295,12 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
     try:
         execute = _prepare(launch)
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
-        execute()
+        if startup.read_settings().adapts:
+            from resilient.process import program
+
+            program.run(execute)
+        else:
+            execute()
     except (Exception, SystemExit) as error:
         if not handover.continuation or startup.HANDOVER not in os.environ or os.getpid() != pid:
             raise
@@ -320,7 +328,7 @@ def _prepare(launch: Launch) -> Callable[[], object]:
     """Make a new `__main__` module, and return a function that runs the script in it."""
     sys.argv = [launch.target, *launch.arguments]
     if launch.kind == "module":
-        spec = find_main_spec(launch.target)
+        spec = imports.find_main_spec(launch.target)
         loader: Any = spec.loader
         sys.argv[0] = str(spec.origin)
         code = loader.get_code(spec.name)
@@ -335,7 +343,7 @@ def _prepare(launch: Launch) -> Callable[[], object]:
         code = compile(source, path, "exec", dont_inherit=True)
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         module = _new_main(path, loader, None)
-    return lambda: exec(code, module.__dict__)
+    return functools.partial(exec, code, module.__dict__)  # it adds no frame to a traceback
 
 
 def _is_source(path: str) -> bool:
@@ -344,16 +352,6 @@ def _is_source(path: str) -> bool:
     with contextlib.suppress(OSError), open(path, "rb") as file:
         return not path.endswith(".pyc") and file.read(4) != b"PK\x03\x04"
     return True  # the code version may still have it
-
-
-def find_main_spec(name: str) -> importlib.machinery.ModuleSpec:
-    """Return the module that `python -m name` runs."""
-    spec = importlib.util.find_spec(name)
-    if spec is not None and spec.submodule_search_locations is not None:
-        spec = importlib.util.find_spec(f"{name}.__main__")
-    if spec is None or spec.loader is None:
-        raise ImportError(f"No module named {name}")
-    return spec
 
 
 _replaced_main: list[types.ModuleType] = []

@@ -70,7 +70,8 @@ DEFAULT_PRELOAD = (
     "torch._dynamo",
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
-    "resilient.process.train",
+    "resilient.process.first_step",
+    "resilient.process.program",
     "resilient.frameworks.accelerate",
     "resilient.frameworks.fabric",
 )

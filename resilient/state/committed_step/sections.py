@@ -79,12 +79,13 @@ class SectionCommit:
         self._section = _Section(committed.step, record, state)
         live.rank_state.prepare(committed.step, record)
 
-    def end(self, *, is_complete: bool = True) -> None:
+    def end(self, *, is_complete: bool = True, is_repeated: bool = False) -> None:
         """Add the changes of the prepared section to the newest step, because all ranks have voted.
 
         Args:
             is_complete: False: the section has failed on some rank, and the script has handled
                 this. The changes then belong to the next step.
+            is_repeated: the section runs again if the job returns to a state without its changes.
         """
         live = self._live
         section, self._section = self._section, None
@@ -97,7 +98,8 @@ class SectionCommit:
         if section.state is not None:
             before, live.committed = live.committed, section.state
             self._sealing.seal()
-            self._memory.copy_section(section.step, partial(_differ, before, section.state))
+            is_lost = partial(_differ, before, section.state)
+            self._memory.copy_section(section.step, lambda: not is_repeated and is_lost())
 
     def prepared(self) -> CommittedState | None:
         """Return the state after the section in whose vote this rank was interrupted. None: there

@@ -113,6 +113,7 @@ _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that do
 MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
 
 _OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
+_OF_SAVED_MODULES = ("_weight_conversions",)  # it also changes how the names of weights were read
 
 _form_of = attrgetter("shape", "dtype")
 
@@ -313,6 +314,7 @@ class Attributes(AttributeWatch, Fields):
             alone, and so are the attributes that their classes assign.
         settings: objects of these packages, by name. Only their public values count, which a
             callback may change.
+        skipped: the names of attributes that are no state.
     """
 
     def __init__(
@@ -320,8 +322,9 @@ class Attributes(AttributeWatch, Fields):
         owners: Mapping[str, Any],
         frameworks: Iterable[str] = (),
         settings: Mapping[str, Any] | None = None,
+        skipped: Iterable[str] = (),
     ) -> None:
-        self._settings = dict(settings or {})
+        self._settings, self._skipped = dict(settings or {}), frozenset(skipped)
         super().__init__({**owners, **self._settings})
         self._frameworks = (*FRAMEWORKS, *frameworks)
         self._options: dict[str, Any] = {}  # see `_find_options`
@@ -383,7 +386,7 @@ class Attributes(AttributeWatch, Fields):
 
     def _ignored_in(self, owner: Any) -> frozenset[str]:
         """Return the names of the attributes that others look after."""
-        names = names_of_framework(owner, self._frameworks)
+        names = names_of_framework(owner, self._frameworks) | self._skipped
         return names.union(["training"], _of_zero(owner)) if isinstance(owner, nn.Module) else names
 
     def _find_all(self) -> dict[_Key, Any]:
@@ -748,7 +751,7 @@ class ModuleAttributes(Attributes):
         if id(owner) in self._taken or belongs_to(type(owner), ["torch._dynamo"]):
             return frozenset(vars(owner)) - {"training"}
         states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
-        states = [*states, *_of_zero(owner)]
+        states = [*states, *_of_zero(owner), *_OF_SAVED_MODULES]
         return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
 
     def _find_all(self) -> dict[_Key, Any]:

@@ -153,7 +153,7 @@ class Assignments:
     def __init__(self, kept: list[Attributes], libraries: Iterable[str]) -> None:
         given = [attributes for attributes in kept if isinstance(attributes, Internals)]
         self._packages = (*_PACKAGES, *(name for one in given for name in one.packages))
-        self._libraries = {*libraries, *self._packages}
+        self._libraries = {*libraries, *self._packages, "rich"}  # it draws progress bars
         self._skipped = {name for one in given for name in one.skipped}
         roots = [root for one in given for root in one.roots()]
         self._owners = self._find_owners([*roots, *_unprotected.items()])

@@ -32,6 +32,7 @@ from resilient.protocol.check_records import (
     read_recording,
 )
 from resilient.stderr import printable
+from resilient_run.commands.adapt.launchers import launcher_of
 from resilient_run.commands.check.compare import (
     OF_THE_MODEL,
     Demand,
@@ -85,19 +86,21 @@ NOT_ON_FEWER = (
 def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     parser = commands.add_parser(
         "check",
+        usage="resilient check [OPTIONS] (SCRIPT [ARGUMENTS] | -- COMMAND)",
         help="test whether a script trains the same model with plain torch and with faults",
         description="Run the first steps of a script with plain torch, without a fault, with "
         "killed ranks, with a stop and a new start, and on fewer ranks. Compare each step of these "
-        "runs.",
+        "runs. After --, give the command of a program, as for `resilient adapt`.",
         epilog="Exit code: 0 if all runs match, 1 if a run differs or fails, 2 if the script does "
         "not train even without a fault.",
     )
     add = parser.add_argument
-    add("--nproc-per-node", type=int, default=3, metavar="N", help="number of ranks (default: 3)")
+    add("--nproc-per-node", type=int, metavar="N", help="ranks (default: 3, or those of COMMAND)")
     add("--steps", type=int, default=40, metavar="N", help="steps of each run (default: 40)")
     add("--fixed-size", action="store_true", help="leave out the run on fewer ranks")
     add("--paths", action="store_true", help="run once, and list what a fault does to each value")
     add("--timeout", type=float, default=900, metavar="SECONDS", help="of a run (default: 900)")
+    add("--adapt", action="store_true", help="run SCRIPT as with resilient-run --adapt")
     add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
     add("script", metavar="SCRIPT", help="a script with @resilient.train")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script")
@@ -105,15 +108,28 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 
 def _check(options: argparse.Namespace) -> int:
-    if options.nproc_per_node < 2 or options.steps < MIN_STEPS:
+    options.program = _command_in(options)
+    if options.nproc_per_node is None and not options.program:
+        options.nproc_per_node = 3
+    is_alone = options.nproc_per_node is not None and options.nproc_per_node < 2
+    if is_alone or options.steps < MIN_STEPS:
         raise ConfigError(f"a check needs at least 2 ranks and {MIN_STEPS} steps")
-    if not options.module and not os.path.isfile(options.script):
+    if not options.program and not options.module and not os.path.isfile(options.script):
         raise ConfigError(f"the script {options.script!r} does not exist")
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the run ends, too
     try:
         return Checkup(options).list_paths() if options.paths else Checkup(options).run()
     finally:
         signal.signal(signal.SIGTERM, before)
+
+
+def _command_in(options: argparse.Namespace) -> list[str]:
+    """Return the words after `--`, unless these belong to a script."""
+    words: list[str] = options.words
+    command = words[words.index("--") + 1 :] if "--" in words else []
+    # Some releases of argparse drop a `--` among the arguments.
+    parsed = [word for word in (options.script, *options.arguments) if word != "--"]
+    return command if parsed == [word for word in command if word != "--"] else []
 
 
 class RunFailed(Exception):
@@ -132,7 +148,7 @@ class Checkup:
 
     def run(self) -> int:
         """Print the table and the advice, and return the exit code."""
-        print(f"{self._options.script} on {self._num_ranks} ranks\n", flush=True)
+        print(f"{self._options.script} on {self._num_ranks or 'its'} ranks\n", flush=True)
         try:
             reference = self._repeat()
         except RunFailed as error:
@@ -140,6 +156,7 @@ class Checkup:
             raise ConfigError(
                 "the run without a fault has failed: correct what is named above"
             ) from None
+        self._num_ranks = len(reference.steps[0])
         self._with_plain_torch(reference)
         steps = [min(record.step for record in ranks.values()) for ranks in reference.steps]
         # The distance of the kills is odd, so that they seldom both hit the beginning of an epoch.
@@ -151,7 +168,7 @@ class Checkup:
         stop_step = steps[len(steps) // 2 | 1]  # odd, and so seldom the beginning of an epoch
         stopped = msgspec.structs.replace(self._trial, stop_step=stop_step)
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
-        if not (self._options.fixed_size or reference.headings[0].is_fixed):
+        if not self._why_fixed(reference):
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
         if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
             names = ", ".join(sorted(lost))
@@ -165,7 +182,7 @@ class Checkup:
 
     def list_paths(self) -> int:
         """Run the script once, print the fate of each path on rank 0, and return the exit code."""
-        print(f"{self._options.script} on rank 0 of {self._num_ranks}\n", flush=True)
+        print(f"{self._options.script} on rank 0 of {self._num_ranks or 'its ranks'}\n", flush=True)
         try:
             run = self._launch(msgspec.structs.replace(self._trial, lists_paths=True))
         except RunFailed as error:
@@ -195,11 +212,18 @@ class Checkup:
         yield f"a stop by a signal, or at another step than {stop_step}"
         yield "a new start with changed settings, data or code"
         size = self._num_ranks
-        if self._options.fixed_size or reference.headings[0].is_fixed:
-            why = "--fixed-size" if self._options.fixed_size else "the job keeps its size"
+        if why := self._why_fixed(reference):
             yield f"fewer ranks ({why}), more than {size} ranks, or several nodes"
         else:
             yield f"other world sizes than {size} and {size - 1}, or several nodes"
+
+    def _why_fixed(self, reference: Recording) -> str:
+        """Say why no run has fewer ranks, or return ""."""
+        options = self._options
+        if options.fixed_size:
+            return "--fixed-size"
+        is_fixed = options.adapt or options.program or reference.headings[0].is_fixed
+        return "the job keeps its size" if is_fixed else ""
 
     def _repeat(self) -> Recording:
         """Run the script twice without a fault, measure its noise, and return the first run."""
@@ -207,7 +231,8 @@ class Checkup:
         if len(reference.steps) < MIN_STEPS:
             raise ConfigError(
                 f"a check needs {MIN_STEPS} steps of a protected optimizer in a function with "
-                f"@resilient.train, but the script has made {len(reference.steps)}"
+                "@resilient.train, or of a known trainer, "
+                f"but the script has made {len(reference.steps)}"
             )
         if not self._trial.is_seeded:
             _print_row("without a fault", f"{len(reference.steps)} steps")
@@ -372,14 +397,12 @@ class Checkup:
         environment = {k: v for k, v in os.environ.items() if not k.startswith("PET_")}
         trial = msgspec.structs.replace(trial, directory=str(place))
         environment[VARIABLE] = msgspec.json.encode(trial).decode()
-        arguments = [
-            *("--standalone", f"--nproc-per-node={self._num_ranks}", f"--log-dir={logs}", *more),
-            *(["-m", options.script] if options.module else [os.path.abspath(options.script)]),
-            *options.arguments,
-        ]
+        launch = ["--standalone", f"--log-dir={logs}", *more]
+        if options.nproc_per_node is not None:
+            launch.append(f"--nproc-per-node={options.nproc_per_node}")
         if trial.stop_step is not None:  # the disk may be slow, and no scheduler is waiting
-            arguments.insert(0, f"--shutdown-timeout={min(options.timeout, 1e6):.0f}")
-        module = "torch.distributed.run" if trial.is_plain else "resilient_run"
+            launch.append(f"--shutdown-timeout={min(options.timeout, 1e6):.0f}")
+        module, *arguments = self._command_line(launch, is_plain=trial.is_plain)
         code = execute(module, arguments, environment, directory, output, options.timeout)
         lines = output.read_text(errors="replace").splitlines()
         lines = [line for line in lines if str(logs) not in line]  # they are removed with the run
@@ -390,6 +413,15 @@ class Checkup:
         if code is None:
             problem = "The run was stopped after --timeout. Has the script @resilient.train?"
         raise RunFailed(_last_lines(lines, problem))
+
+    def _command_line(self, launch: list[str], *, is_plain: bool) -> list[str]:
+        """Return a module and its arguments, which run the script with these options."""
+        options = self._options
+        if options.program:
+            return ["resilient_run.commands.tools", "adapt", *launch, "--", *options.program]
+        target = options.script if options.module else os.path.abspath(options.script)
+        script = [*["-m"] * options.module, target, *options.arguments]
+        return launcher_of(launch, script, adapts=options.adapt, is_plain=is_plain)
 
 
 def _last_lines(lines: list[str], problem: str) -> str:

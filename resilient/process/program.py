@@ -1,0 +1,69 @@
+"""Runs the main module of a program as the train function, for `resilient-run --adapt`.
+
+The program has no `Job`. So each adapter watches its framework from the import on, and calls
+`job.adapt` when a trainer begins to train. A main module cannot run twice in one process, so every
+rank gets a new process after a fault.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from resilient.adapter import Program
+from resilient.adapter import registry as adapters
+from resilient.errors import ConfigError
+from resilient.loop.job import call_of
+from resilient.notices import say_once
+from resilient.process import failure
+from resilient.process.train import train
+
+
+def run(execute: Callable[[], object]) -> None:
+    """Call a function that executes the main module, as the train function of this process."""
+
+    def main(job: Any) -> None:
+        trainers = _Trainers(job)
+        if (call := call_of(job)) is None:
+            adapters.attach(Program(trainers.adapt, 0, lambda name, choose: None))
+        else:
+            adapters.attach(Program(trainers.adapt, call.place.step, call.choose_once))
+        with register_optimizer_step_pre_hook(trainers.note_step):
+            try:
+                execute()
+            except SystemExit as end:
+                if end.code:  # `sys.exit(main())` is the usual end of a program
+                    raise
+
+    try:
+        train(main)()
+    except BaseException as error:
+        failure.strip_own_frames(error)
+        raise
+
+
+class _Trainers:
+    """The trainers that the program has begun to train with."""
+
+    def __init__(self, job: Any) -> None:
+        self._job = job
+        self._has_begun = False
+
+    def adapt(self, trainer: Any) -> None:
+        if self._has_begun:
+            raise ConfigError(
+                "a second trainer begins to train, but a job has only one training. Start the "
+                "script once for each of them, as in a shell script under `resilient adapt`"
+            )
+        self._has_begun = True
+        self._job.adapt(trainer)
+
+    def note_step(self, *_: Any) -> None:
+        if not self._has_begun:
+            say_once(
+                "an optimizer steps outside of the Trainer of Hugging Face or Lightning, so this "
+                "job only restarts: a fault loses all steps, and --checkpoint-dir and --inject "
+                "have no effect. Convert the loop with @resilient.train and job.protect()"
+            )
