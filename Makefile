@@ -62,11 +62,11 @@ ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor 
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-programs test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-gpu-all test-slurm test-kubernetes test-ray
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-programs test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
@@ -88,6 +88,13 @@ test-large: large-venv ## test torchtitan, DeepSpeed and Megatron-Core (Python 3
 	  -m '$(BY_DAY) slow' tests/jobs/recovery/large
 
 large-venv: $(GPU_VENV)-large/.large gpu-venv
+
+# The plugin is that of a newer release, which this environment hides. DeepSpeed 0.18.4 cannot compile its Adam for CPUs with torch 2.14.
+test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSpeed as they pin it (Python 3.11 or later)
+	$(GPU_VENV)-programs/bin/python -m pytest -p no:huggingface_hub $(RECORD) --device cuda -m '$(BY_DAY) slow' \
+	  -k 'not zero2-offload' tests/jobs/recovery/programs/test_releases.py tests/jobs/recovery/large/test_deepspeed.py
+
+programs-venv: $(GPU_VENV)-programs/.programs gpu-venv
 
 test-multinode: $(VENV)/.dev ## test several hosts with a real etcd (needs root for network namespaces)
 	$(PYTEST) $(PARALLEL) -m 'not slow and not scheduler' multinode_tests
@@ -222,6 +229,20 @@ $(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu examples/megatron/pyproject.toml
 	@sed 's/^datasets==.*/datasets==4.7.0/' $(<D)/constraints.txt >$(@D)/constraints.txt
 	@$(INSTALL_LARGE) deepspeed httpx spmd_types torch_checkpointing tyro -e examples/megatron
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
+	@touch $@
+
+# This one has the releases that LLaMA-Factory pins. Two folders have what only ms-swift and the current TRL add to their paths.
+# The programs come without the requirements of their web pages. They must start a torchrun with the Python of this environment.
+$(GPU_VENV)-programs/.programs: $(GPU_VENV)/.gpu tests/jobs/recovery/programs/requirements.txt
+	@echo 'setting up $(@D) (once)'
+	@$(PYTHON) -m venv --clear $(@D)
+	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
+	@grep -E '^(torch|numpy|protobuf)==' $(<D)/constraints.txt >$(@D)/constraints.txt
+	@$(INSTALL_LARGE) -r tests/jobs/recovery/programs/requirements.txt
+	@$(INSTALL_LARGE) --no-deps llamafactory==0.9.5 ms-swift==4.6.0 torchaudio==2.11.1 -e .
+	@$(INSTALL_LARGE) --no-deps --target $(@D)/for-swift datasets==4.8.4
+	@$(INSTALL_LARGE) --no-deps --target $(@D)/for-trl $$(grep ^peft== constraints.txt)
+	@sed '1s|.*|#!$(abspath $(@D))/bin/python|' $(<D)/bin/torchrun >$(@D)/bin/torchrun && chmod +x $(@D)/bin/torchrun
 	@touch $@
 
 # These packages lie in folders that only their own tests add to their path, because transformers would import them in

@@ -151,6 +151,28 @@ def test_a_preempted_job_is_requeued_once(slurm, expected, kind, partition):
 
 
 @pytest.mark.slow
+def test_a_program_is_requeued_and_goes_on_only_after_its_training(slurm, expected):
+    """The program names one node, as LLaMA-Factory does. Its last command outlasts the agents."""
+    (slurm.work / "program.sh").write_text(
+        "torchrun --nnodes 1 --node_rank 0 --master_addr 127.0.0.1 --master_port 29511 train.py\n"
+        'sleep 8; echo merged >>"merged-$SLURMD_NODENAME"\n'
+    )
+    script = slurm.work / "job.sh"
+    text = script.read_text().replace("resilient-srun", "resilient-srun adapt")
+    script.write_text(text.replace("train.py", "-- sh program.sh"))
+    job = start(slurm)
+    slurm.ask(f"scancel --signal=TERM {job}")  # as before the time limit
+    wait_requeued(slurm, job)
+    slurm.wait_training(4)
+    drain = documented("slurm", "srun --jobid").replace("1234", job)
+    slurm.ask(f"{drain.strip()} >drain.out 2>&1 &")
+    slurm.wait_training(3)
+    assert_completes(slurm, job, expected, restarts=1)
+    merged = {path.name: path.read_text() for path in slurm.work.glob("merged-*")}
+    assert merged == {f"merged-n{number}": "merged\n" for number in (1, 2, 3)}, slurm.seen()
+
+
+@pytest.mark.slow
 def test_the_next_start_avoids_a_broken_machine_and_a_node_is_drained(slurm, expected):
     check, script = slurm.work / "check.sh", slurm.work / "job.sh"
     check.write_text('#!/bin/sh\ntest ! -e "$OUT/broken-$SLURMD_NODENAME" || exit 2\n')

@@ -10,6 +10,7 @@ import time
 import weakref
 from collections import OrderedDict
 from pathlib import Path
+from types import FunctionType, SimpleNamespace
 
 import numpy
 import pytest
@@ -96,6 +97,20 @@ def test_each_kind_of_carried_variable_is_named_once(capfd):
     assert re.search(r"carries best .* in a resilient.State", text)
     assert re.search(r"carries meter .* Pass it to job.protect\(\)\n", text)
     assert re.search(r"carries average .* loses the tensors in average\n", text)
+
+
+def test_a_variable_that_is_marked_as_handled_is_not_named(capfd):
+    def marks(job, *arguments):
+        job.mark_handled("total", "average", "LOSSES", "values")
+        careless(job, *arguments)
+
+    assert names_in(said_by(capfd, marks)) == ["best", "draws", "has_improved", "history", "meter"]
+
+
+def test_the_loop_of_a_framework_is_not_named_even_in_a_clone(capfd, monkeypatch):
+    monkeypatch.setitem(sys.modules, "megatron.training", SimpleNamespace(__file__=__file__))
+    of_clone = FunctionType(careless.__code__, globals() | {"__name__": "megatron.training"})
+    assert not said_by(capfd, of_clone)
 
 
 def noisy(job, loader, protect, step, model, groups):

@@ -7,7 +7,7 @@ import os
 import select
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -199,14 +199,42 @@ class Launcher:
 
         stderr: a file descriptor that replaces the file that `Run.stderr` reads.
         """
+        arguments = ["--log-dir", self._next_logs(), *map(str, argv)]
+        return self._start("resilient_run.commands.run:main", [arguments], env, None, stderr)
+
+    def adapt(
+        self,
+        options: Sequence[object],
+        command: Sequence[object],
+        env: dict[str, str] | None = None,
+        cwd: Path | None = None,
+    ) -> Run:
+        """Start `resilient adapt`, with the logs of its jobs in the directory of the run."""
+        words = ["adapt", "--log-dir", self._next_logs(), *options, "--", *command]
+        return self._start("resilient_run.commands.tools:main", [[*map(str, words)]], env, cwd)
+
+    def execute(
+        self, command: Sequence[str], env: dict[str, str] | None = None, cwd: Path | None = None
+    ) -> Run:
+        """Start any command."""
+        return self._start("os:execvp", [command[0], command], env, cwd)
+
+    def _next_logs(self) -> str:
+        return str(self.base / f"run{len(self.runs)}" / "logs")
+
+    def _start(
+        self,
+        function: str,
+        arguments: list[object],
+        env: dict[str, str] | None,
+        cwd: Path | None,
+        stderr: int | None = None,
+    ) -> Run:
         directory = self.base / f"run{len(self.runs)}"
         directory.mkdir()
-        arguments = ["--log-dir", str(directory / "logs"), *map(str, argv)]
         with open(directory / "out.txt", "w") as out, open(directory / "err.txt", "w") as err:
             fds = [out.fileno(), err.fileno() if stderr is None else stderr]
-            pid = self._warm.fork(
-                "resilient_run.commands.run:main", [arguments], fds, self.base, env
-            )
+            pid = self._warm.fork(function, arguments, fds, cwd or self.base, env)
         self.runs.append(Run(pid, directory, self._warm))
         return self.runs[-1]
 

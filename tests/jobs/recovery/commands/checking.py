@@ -53,7 +53,8 @@ def check_fixture(
     """Return a function that checks a script in an empty directory, which must stay empty."""
 
     def execute(module, arguments, environment, directory, output, timeout_s):
-        if module not in _MAINS:  # torchrun forks its ranks, so that they need not import torch
+        # torchrun forks its ranks, so that they need not import torch.
+        if module not in _MAINS and "-m" not in arguments:
             arguments = ["--run-path", "--start-method=fork", *arguments]
         with open(output, "w") as file:
             function, trial = _MAINS.get(module, f"{module}:main"), environment[VARIABLE]

@@ -1,0 +1,144 @@
+"""With `--adapt`, a script with a known trainer needs no change, and any other one is told so."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.commands.checking import check_fixture  # noqa: F401
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
+from tests.support import commands
+from tests.support.torchrun import torchrun
+from tests.support.warm import ROOT
+
+OWN_LOOP = """
+import os, sys, torch
+torch.distributed.init_process_group("gloo")
+optimizer = torch.optim.SGD([torch.ones(1)])
+for step in range(3):
+    optimizer.step()
+    torch.distributed.barrier()
+    if os.environ["RANK"] == "1" and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), 9)
+print(f"{__name__} {sys.argv[1:]}\\n", end="")
+torch.distributed.destroy_process_group()
+sys.exit(0)
+"""
+DIGEST = """
+    if trainer.{is_first}:
+        import hashlib
+        values = torch.cat([its.detach().flatten() for its in trainer.model.parameters()])
+        print("bits", hashlib.sha256(values.numpy()).hexdigest(), end=" .\\n")
+"""
+
+
+def with_frameworks(test):
+    for mark in (*NEEDS_FRAMEWORKS, pytest.mark.slow):
+        test = mark(test)
+    return test
+
+
+def unconverted(example: str, path: Path, end: str = "") -> Path:
+    """Write an example without its lines for resilient, and with more code in its function."""
+    lines = (ROOT / "examples" / f"{example}.py").read_text().splitlines()
+    text = "\n".join(line for line in lines if not line.endswith("# new"))
+    changes = {"job: resilient.Job": "", "job.rank": "0", "job.world_size": "2"}
+    for old, new in (changes | {"\n\nmain()": f"{end}\n\nmain()"}).items():
+        text = text.replace(old, new)
+    path.write_text(text)
+    return path
+
+
+@pytest.mark.parametrize("option", ["--adapt", "--max-restarts=1"])
+def test_a_loop_without_a_train_function_only_restarts_and_says_so(launch, launcher, option):
+    options = option, "--spares=0", "--checkpoint-dir=state", "--inject=kill:rank=0,step=1"
+    script = launcher.script(OWN_LOOP)
+    run = launch(*options, script=script, arguments=("-x",), num_ranks=2).wait()
+    assert run.code == 0 and run.stdout == "__main__ ['-x']\n" * 2, run.text()
+    (line,) = re.findall("^resilient: .*", run.stderr, re.M)
+    assert "this job only restarts" in line and "@resilient.train" in line
+    assert run.missed and "--checkpoint-dir had no effect" in run.stderr, run.text()
+
+
+@pytest.mark.slow
+def test_the_exit_code_of_a_main_module_is_that_of_the_job(launch, launcher):
+    launcher.script("import argparse; argparse.ArgumentParser().exit(3, 'no data')", "program.py")
+    run = launch("--adapt", "-m", script="program", num_ranks=2).wait()
+    assert (run.code, run.generations) == (3, 1) and "sys.exit(3)" in run.stderr, run.text()
+
+
+@with_frameworks
+@pytest.mark.parametrize(
+    ("example", "is_first"),
+    [("hf_trainer", "is_world_process_zero()"), ("lightning_trainer", "is_global_zero")],
+)
+def test_a_trainer_has_the_bits_of_torchrun_after_kills(launch, tmp_path, example, is_first):
+    script = unconverted(example, tmp_path / "train.py", DIGEST.format(is_first=is_first))
+    text = script.read_text().replace('"checkpoints"', f"'{tmp_path}/saved', use_cpu=True")
+    script.write_text(text.replace("logger=False", "logger=False, enable_checkpointing=False"))
+    (right,) = re.findall(r"bits (\w+)", torchrun(script))
+    faults = "--inject=kill:rank=0,step=20", "--inject=raise:rank=1,step=130"
+    run = launch("--adapt", *faults, script=script, num_ranks=2).wait()
+    assert run.code == 0 and re.findall(r"bits (\w+)", run.stdout) == [right], run.text()
+    assert [plan.resume_point.step for plan in run.plans()] == [0, 20, 130]
+    assert "resilient: " not in run.stderr and "bootstrap.py" not in run.stderr, run.text()
+
+
+@with_frameworks
+def test_a_second_trainer_is_refused_when_the_first_one_is_on_disk(launch, tmp_path):
+    second = "\n    Trainer(trainer.model, TrainingArguments('x'), None, Repetitions(0, 9)).train()"
+    script = unconverted("hf_trainer", tmp_path / "train.py", second)
+    script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))
+    run = launch("--adapt", "--checkpoint-dir=state", script=script, num_ranks=2).wait()
+    assert run.code == 2 and "a second trainer begins" in run.stderr, run.text()
+    assert list(tmp_path.glob("state/step-*3"))
+
+
+@with_frameworks
+def test_a_job_names_the_settings_that_only_accelerate_launch_reads(launch, tmp_path):
+    script = unconverted("hf_trainer", tmp_path / "train.py")
+    script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))
+    (tmp_path / "configs").mkdir()
+    (tmp_path / "configs/a.yaml").write_text("distributed_type: MULTI_GPU\nmixed_precision: 'no'\n")
+    (tmp_path / "configs/b.yaml").write_text("distributed_type: FSDP\nmixed_precision: bf16\n")
+    run = launch("--adapt", script=script, num_ranks=2).wait()
+    line = "without `distributed_type: FSDP` and `mixed_precision: bf16` of configs/b.yaml"
+    assert run.code == 0 and run.stderr.count(line) == 1, run.text()
+
+
+@with_frameworks
+@pytest.mark.timeout(600)
+def test_a_check_takes_a_script_with_adapt(check, tmp_path):
+    script = unconverted("hf_trainer", tmp_path / "train.py")
+    code, rows, text = check("--nproc-per-node=2", "--steps=8", "--adapt", script)
+    assert code == 0 and rows["plain torch"] == rows["stopped, and"] == "equal bits", text
+
+
+@with_frameworks
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+def test_a_check_takes_the_command_of_a_program(tmp_path):
+    script, programs = unconverted("hf_trainer", tmp_path / "train.py"), Path(sys.prefix, "bin")
+    program = programs / "accelerate", "launch", "--multi_gpu", "--num_processes=2", script
+    command = [programs / "resilient", "check", "--steps=8", "--", *program]
+    done = commands.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0 and done.stdout.count("equal bits") == 5, done.stdout + done.stderr
+
+
+@with_frameworks
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+def test_the_command_of_the_page_runs_as_pasted(tmp_path):
+    """This downloads a model."""
+    block = re.findall(
+        r"^```\n(.*?)^```$", (ROOT / "docs/start/program.md").read_text(), re.M | re.S
+    )
+    command = ["bash", "-ec", f"PATH={sys.prefix}/bin:$PATH\n{block[0]}"]
+    done = commands.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0 and "rank 1 died" in done.stderr, done.stdout + done.stderr
+    assert "resilient: " not in done.stderr, done.stderr
+    assert (tmp_path / "output/adapter_model.safetensors").exists()
