@@ -14,6 +14,7 @@ nav:
   - Start:
       - Overview: index.md
       - Quick start: start/quick-start.md
+      - I run a program: start/program.md
       - Check a script: start/check.md
   - Guide:
       - Convert a script: guide/script.md
