@@ -7,12 +7,12 @@ import os
 import signal
 import socket
 import sys
-import tempfile
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.gpu import IS_EMULATED, emulator
 from tests.jobs.launcher.harness import Launcher, Run, descendants_of
 from tests.jobs.recovery import harness
 from tests.jobs.recovery.large.runs import LIMIT_S, MARKS, first_steps, nightly
@@ -47,7 +47,7 @@ class Training:
     def __init__(self, launcher: Launcher, program: Program, inputs: Path, name: str) -> None:
         self._launcher, self._program, self._inputs = launcher, program, inputs
         self.directory = launcher.base / name
-        self.directory.mkdir()
+        (self.directory / "gpus").mkdir(parents=True)
 
     def start(self, node: Node, options: list[str] | None = None) -> Run:
         """Start the command. Without options, it runs without `resilient adapt`."""
@@ -64,9 +64,9 @@ class Training:
             "HF_HUB_DISABLE_TELEMETRY": "1",
             "HOME": str(self.directory),  # for all caches
         }
+        if IS_EMULATED:
+            env["EMULATOR_DIR"] = str(self.directory / "gpus")
         if options is None:
-            if "EMULATOR_DIR" in os.environ:  # the fixture must not judge the plain program
-                env["EMULATOR_DIR"] = tempfile.mkdtemp(dir=self.directory)
             return self._launcher.execute(command.words, env=env, cwd=self.directory)
         return self._launcher.adapt(options, command.words, env=env, cwd=self.directory)
 
@@ -85,6 +85,12 @@ class Training:
             lambda: is_there() or any(r.status is not None for r in runs), "a step", seen, LIMIT_S
         )
         assert is_there(), seen()
+
+    def num_contexts(self) -> int:
+        """Return the most emulated GPUs that one process has opened. With FSDP2, `trl dpo` opens
+        two by itself, which the fixture for all tests would refuse."""
+        usages = emulator.usages(str(self.directory / "gpus")) if IS_EMULATED else ()
+        return max((sum(map(bool, usage.has_context)) for _, usage in usages), default=0)
 
     def output(self) -> Path:
         """Return the directory of the run. ms-swift makes one with the time in its name."""
@@ -170,6 +176,7 @@ def test_a_kill_a_lost_node_and_a_stop_change_no_bit(launcher, inputs, program):
     assert faulty.history() == plain.history() and len(plain.history()) == NUM_STEPS
     assert faulty.files() == plain.files()
     assert faulty.weights() == plain.weights() and len(set(plain.weights().values())) >= 3
+    assert faulty.num_contexts() <= plain.num_contexts()
     if program.log:
         assert faulty.logged_losses() == plain.logged_losses() != []
     said = "".join(its.stderr for its in (first, lost, new, last)).splitlines()
