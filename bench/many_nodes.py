@@ -57,6 +57,8 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
+from resilient_run.workers.inheritance import Inheritance
+from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
@@ -225,7 +227,8 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
 
     for name, (ours, _) in zip(names, pairs, strict=True):
         logs = DefaultLogsSpecs(log_dir=str(job.directory / name))
-        agent = ObservedAgent(replace(options, node=name, logs=logs), ZygoteChannel(pid, ours))
+        inherited = Inheritance(ZygoteChannel(pid, ours), InjectedFaults(()))
+        agent = ObservedAgent(replace(options, node=name, logs=logs), inherited)
         agent.health.look = lambda: asyncio.sleep(0, "")
         agent.settled = settled
         agents.append(agent)

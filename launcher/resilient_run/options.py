@@ -63,6 +63,8 @@ class Options:
         dashboard: host and port of the page of the job. None: there is no page.
         farewell_path: see `Farewell`. "": `resilient adapt` has not started this agent.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
+        results_directory: see `WorkerSettings`.
+        has_sequel: see `CheckpointOptions`.
     """
 
     launch: Launch
@@ -115,6 +117,8 @@ class Options:
     adapt: bool = False
     farewell_path: str = ""
     arena: str = "auto"
+    results_directory: str = ""
+    has_sequel: bool = False
 
     @property
     def checkpoints(self) -> CheckpointOptions:
@@ -131,6 +135,7 @@ class Options:
             self.roll_back,
             self.skip_steps or (),
             bool(self.checkpoint_copy_to),
+            self.has_sequel,
         )
 
     @property

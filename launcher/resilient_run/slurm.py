@@ -160,7 +160,7 @@ def tell_end(code: int | None = None, *, was_stopped: bool = False) -> None:
 
 
 def tell_next_job() -> None:
-    """Tell `resilient-srun` that a job has ended, but not the program of `resilient adapt`."""
+    """Tell `resilient-srun` that a job has ended, but not its script or its program."""
     if "RESILIENT_SRUN" in os.environ:
         write(_NEXT_JOB.decode().rstrip())
 

@@ -725,7 +725,9 @@ class TrainCall:
         self.result.undo_sections()
         self._name_changes()
         point, is_first = self.generation_context.resume_point, self.generation_context.rank == 0
-        if point.is_start and is_first and self.steps.is_protected and not self.steps.has_committed:
+        is_idle = point.is_start and self.steps.is_protected and not self.steps.has_committed
+        checkpoints = self.context.checkpoints
+        if is_idle and is_first and not (checkpoints and checkpoints.has_sequel):
             say(
                 f"no step was left to make after the checkpoint of step {point.step}. To train "
                 "further, give the script more epochs or steps. To begin a new training, choose "

@@ -68,6 +68,7 @@ Order = (
     wire.Start
     | wire.Donate
     | wire.ReturnFromMain
+    | wire.NextTraining
     | wire.EndScript
     | wire.LeaveRandom
     | ev.Persist
@@ -123,7 +124,7 @@ class AgentClient:
         self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = False
         self.is_connecting = False
-        self._takes_interrupts = False
+        self._takes_interrupts = self._has_fork_hooks = False
         self._aborted = -1  # the newest generation that the agent has aborted
         self._abort_seen = threading.Event()
         self._at_abort: Callable[[], None] | None = None
@@ -161,6 +162,13 @@ class AgentClient:
         poll.register(self._socket, select.POLLIN)
         while poll.poll(0):
             self._receive()
+
+    def forget_generations(self) -> None:
+        """Prepare for the next job, whose generations begin at 0. Call this after `stop`."""
+        self._aborted = self.paused_generation = -1
+        self.has_stop_notice = self.is_unfit = self.pauses_after_commit = False
+        self.may_persist = True
+        self._lent.clear()
 
     # ------------------------------------------------------------ the training thread
 
@@ -290,7 +298,9 @@ class AgentClient:
             # this may be never. But Python writes the number of the signal to this file descriptor
             # at once, and the control thread reads it.
             signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
-        self._register_fork_hooks()
+        if not self._has_fork_hooks:
+            self._has_fork_hooks = True
+            self._register_fork_hooks()
 
     def ask_for_stop_notice(self, *, always: bool) -> None:
         """Ask the agent to let the script react to a stop.

@@ -49,6 +49,7 @@ _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 """Modules through which `os.environ.get` and `os.getenv` read a variable."""
 
 _preamble = ExitStack()
+_needs_rank: Callable[[str], None] | None = None  # see `begin`
 
 
 def begin(handover: Handover, variables: Collection[str], wait: Callable[[], None]) -> None:
@@ -58,6 +59,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
         variables: the names of the environment variables that depend on the rank.
         wait: waits until this worker has a rank, and sets these variables.
     """
+    global _needs_rank
     pid, lock = os.getpid(), threading.RLock()
     below, watched = type(os.environ), set(variables)
 
@@ -71,6 +73,8 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
                     )
                     os._exit(NEEDS_RANK)
                 wait()
+
+    _needs_rank = needs_rank
 
     class Environment(below):  # type: ignore[misc, valid-type]
         def __getitem__(self, key: str) -> str:
@@ -97,6 +101,15 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
 def end() -> None:
     """Stop watching, because the train function is called."""
     _preamble.close()
+
+
+def read_rank(what: str) -> int:
+    """Return the rank, on which the script depends from here on. This may wait, or end a spare."""
+    global _rank_read
+    if _needs_rank is not None:
+        _needs_rank(what)
+    _rank_read = int(os.environ["RANK"])
+    return _rank_read
 
 
 def is_stale(start: Start) -> bool:

@@ -2,7 +2,8 @@
 
 The program has no `Job`. So each adapter watches its framework from the import on, and calls
 `job.adapt` when a trainer begins to train. A main module cannot run twice in one process, so every
-rank gets a new process after a fault.
+rank gets a new process after a fault. Each further trainer begins a further training; see
+trainings.py.
 """
 
 from __future__ import annotations
@@ -14,11 +15,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
-from resilient.errors import ConfigError
 from resilient.loop.job import call_of
 from resilient.notices import say_once
 from resilient.process import failure
-from resilient.process.train import train
+from resilient.process.train import begin_next_training, train
 
 
 def run(execute: Callable[[], object]) -> None:
@@ -53,10 +53,7 @@ class _Trainers:
 
     def adapt(self, trainer: Any) -> None:
         if self._has_begun:
-            raise ConfigError(
-                "a second trainer begins to train, but a job has only one training. Start the "
-                "script once for each of them, as in a shell script under `resilient adapt`"
-            )
+            self._job = begin_next_training(self._job)
         self._has_begun = True
         self._job.adapt(trainer)
 

@@ -12,17 +12,21 @@ from __future__ import annotations
 import argparse
 import atexit
 import functools
+import gc
 import inspect
 import os
 import re
 import sys
+import threading
 import traceback
 import types
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
 
 import torch
+import torch.distributed as dist
 from msgspec.structs import replace
 
 from resilient import imports
@@ -56,6 +60,7 @@ from resilient.process import (
 )
 from resilient.process.agent_client import AgentClient
 from resilient.process.rehearsal import Rehearsed, rehearse
+from resilient.process.trainings import IN_TRAINER, Behind, Trainings, describe_call
 from resilient.process.watcher import Watcher
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
@@ -131,7 +136,7 @@ def train(
 ) -> Any:
     """Decorate the train function of a script, so that the training continues after a fault.
 
-    The first parameter of the function is the `resilient.Job`. The script calls the function once,
+    The first parameter of the function is the `resilient.Job`. The script calls the function
     without this argument:
 
         @resilient.train
@@ -144,6 +149,9 @@ def train(
     function on this rank. After a fault, the surviving processes call the function again. So
     everything that the function does outside of training steps, such as opening files and printing,
     happens again.
+
+    A script may call train functions several times. Each call is a training with its own state and
+    its own checkpoints. In a process that starts later, a finished training only returns its value.
 
     Args:
         fn: train function.
@@ -165,6 +173,9 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
         calls.append(None)
+        description = describe_call(fn.__name__, _arguments_of(fn, args, kwargs))
+        if _is_before_training() and _trainings.is_at_finished:
+            return _take_result(description)
         preamble.end()
         CODE.reach_train_function()
         imports.script_packages.update({fn.__module__.partition(".")[0]} - {"resilient"})
@@ -207,7 +218,11 @@ def train(
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
                 arguments = inspect.signature(fn).bind(None, *args, **kwargs).arguments
-                _run(function, init_process_group, exact, parallel, (fn, arguments))
+                worker = _run(function, init_process_group, exact, parallel, (fn, arguments))
+                if worker is not None:
+                    _trainings.end(description, result, worker.first_values)
+                    del worker
+                    heap.return_freed_memory()
         except ConfigError as error:
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
@@ -280,6 +295,12 @@ def _raise_at(mistake: ConfigError, frame: types.FrameType, call: TrainCall) -> 
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
 
 
+def _arguments_of(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    with suppress(TypeError):  # see `_check_arguments`
+        return inspect.signature(fn).bind(None, *args, **kwargs).arguments
+    return {}
+
+
 def _check_arguments(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     try:
         inspect.signature(fn).bind(None, *args, **kwargs)
@@ -323,8 +344,93 @@ def _check_diloco(
         )
 
 
-_was_called = False
-"""The train function of this process was called under an agent, which is possible only once."""
+@dataclass
+class _Process:
+    """What a worker process keeps from one training to the next.
+
+    Attributes:
+        worker: that of the training in progress.
+        device: the one that the process has chosen.
+        arena: that of the last training, in which objects of the script may still lie.
+    """
+
+    client: AgentClient
+    pid: int
+    worker: _Worker | None = None
+    watcher: Watcher | None = None
+    device: torch.device | None = None
+    arena: Arena | None = None
+
+
+_process: _Process | None = None
+"""None until a train function is called under an agent."""
+_trainings = Trainings()
+
+
+def _is_before_training() -> bool:
+    """Return whether this is a worker that has not called a train function yet."""
+    return bool(_waited) or startup.HANDOVER in os.environ
+
+
+def _connect_process() -> tuple[_Process | None, bool]:
+    """Return this process if it has an agent, and whether the agent counts it as ready."""
+    global _process
+    is_ready = bool(_waited)
+    client = _waited.pop() if is_ready else AgentClient.from_environment()
+    if client is not None:
+        _process = _Process(client, os.getpid())
+    return _process, is_ready
+
+
+def _take_result(description: str) -> Any:
+    """Return the value of a finished training. Without it, wait until the script starts again."""
+    is_program = startup.read_settings().adapts
+    result = Behind(1, IN_TRAINER) if is_program else _trainings.take_result(description)
+    if type(result) is not Behind:
+        return result
+    preamble.end()
+    process, is_ready = _connect_process()
+    assert process is not None
+    _WorkerBehind(process, result).run(is_ready=is_ready)
+    sys.exit(0)  # the job has finished without this process
+
+
+def _wait_for_next_job(process: _Process) -> None:
+    """Ask for the next training, and take the settings of its job."""
+    client = process.client
+    gc.collect()
+    if process.arena is not None:
+        process.arena.close()
+    process.arena = None
+    _trainings.write_result()
+    client.send(ev.TrainingAsked(wire.SELF, _trainings.num_passed + 1))
+    order, _ = client.next_order()
+    while isinstance(order, wire.Import):
+        order, _ = client.next_order()
+    if not isinstance(order, wire.NextTraining):  # a new leader repeats the end of the last job
+        _end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 1)
+    client.stop()
+    client.forget_generations()
+    os.environ.update(order.environment)
+
+
+def _end_at_once(exit_code: int) -> NoReturn:
+    """End this process at a place where the script could catch SystemExit."""
+    with suppress(OSError, ValueError):  # a full disk, or a closed stream
+        sys.stdout.flush()
+    os._exit(exit_code)
+
+
+def begin_next_training(job: Any) -> Any:
+    """End the training of the running call, and return the `Job` of the next one.
+
+    The process keeps its groups, because the objects of the script have them.
+    """
+    if read_trial() is not None:
+        raise AlreadyReturned  # `resilient check` compares only the first training
+    if _process is None or _process.worker is None:
+        return job
+    return Job(_process.worker.go_on())
 
 
 def _run(
@@ -333,36 +439,40 @@ def _run(
     exact: bool,
     parallel: Parallel | None,
     script: _Script | None = None,
-) -> None:
+) -> _Worker | None:
     """Run the train function until the job ends, or only once if there is no agent.
 
     Args:
         script: leads to the values with which each call must begin.
+
+    Returns:
+        The worker, if there is an agent.
     """
-    global _was_called
-    is_ready = bool(_waited)
-    client = _waited.pop() if is_ready else AgentClient.from_environment()
-    if client is None:
-        if _was_called and startup.read_settings().adapts:
-            raise ConfigError(
-                "the program has a train function of its own: add `import resilient` to its main "
-                "module, or start it without --adapt"
-            )
-        if _was_called:
-            raise ConfigError(
-                "a job can call only one train function, and only once. To train several models, "
-                "for example in a cross-validation, start resilient-run once for each of them"
-            )
+    process, is_ready = _connect_process()
+    if process is None:
         _run_alone(function, init_process_group, exact, parallel)
-        return
-    _was_called = True
-    worker = _Worker(client, function, init_process_group, exact, parallel, script)
+        return None
+    if process.worker is not None and startup.read_settings().adapts:
+        raise ConfigError(
+            "the program has a train function of its own: add `import resilient` to its main "
+            "module, or start it without --adapt"
+        )
+    if process.worker is not None or process.pid != os.getpid():
+        raise ConfigError(
+            "a train function is called before the last one has returned, or in a child process. "
+            "Call them one after another, in the process that resilient-run has started"
+        )
+    if process.watcher is not None:
+        _wait_for_next_job(process)
+    worker = process.worker = _Worker(
+        process, function, init_process_group, exact, parallel, script
+    )
     try:
         worker.run(is_ready=is_ready)
     finally:
-        del worker
-        heap.return_freed_memory()
-        client.restore_signals()
+        process.client.restore_signals()
+    process.worker = None
+    return worker
 
 
 # ---------------------------------------------------------------- without an agent
@@ -486,7 +596,8 @@ def wait_for_rank() -> None:
     """
     client = AgentClient.from_environment()
     assert client is not None
-    start = _Worker(client, lambda call: None, True, False, None).wait_for_start()
+    process = _Process(client, os.getpid())
+    start = _Worker(process, lambda call: None, True, False, None).wait_for_start()
     # The rest of the preamble may fork, and may install its own handlers.
     client.page.act(Activity.STARTING)
     client.stop()
@@ -502,13 +613,13 @@ def outlast_preamble(error: Exception) -> None:
     It ends like `_Worker.run`, unless a further process takes over.
     """
     preamble.end()
-    client = AgentClient.from_environment()
-    assert client is not None
+    process, _ = _connect_process()
+    assert process is not None
     try:
-        _WorkerWithoutScript(client, error).run(is_ready=True)
+        _WorkerWithoutScript(process, error).run(is_ready=True)
     finally:
         failure.strip_own_frames(error)
-        client.restore_signals()
+        process.client.restore_signals()
 
 
 def _safe_to_import(modules: Iterable[str]) -> Iterable[str]:
@@ -529,24 +640,47 @@ def _abort_collectives(call: TrainCall | None, error: BaseException) -> None:
 
 
 class _Worker:
-    """The training thread of a process that has an agent. It carries out the agent's orders."""
+    """The training thread of a process that has an agent. It carries out the agent's orders.
+
+    Attributes:
+        first_values: None if this process calls the train function only once.
+    """
 
     def __init__(
         self,
-        client: AgentClient,
+        process: _Process,
         function: Callable[[TrainCall], None],
         init_process_group: bool,
         exact: bool,
         parallel: Parallel | None,
         script: _Script | None = None,
     ) -> None:
-        self._client = client
+        self._process, self._client = process, process.client
         self._function = function
         self._init_process_group = init_process_group
         settings = startup.read_settings()
-        self._first_values = FirstValues(*script) if script and not settings.new_processes else None
+        self.first_values = FirstValues(*script) if script and not settings.new_processes else None
         self._loop_changes = LoopChanges(*script) if script else None
-        self._context = ProcessContext(
+        self._context = self._new_context(exact, parallel)
+        self._entry: tuple[wire.Start, TrainCall | None]  # the newest order, and its call
+        # The error that the train function has raised in the newest generation, unless an abort or
+        # a failed collective has caused it.
+        self._error: BaseException | None = None
+        self._can_start_again = bool(self._client.handover.directory)
+        # A call of the train function has come to `job.protect`, or only an abort prevented this.
+        self._has_entered = False
+        self._has_called = process.device is not None and adapters.need_new_process()
+        self._calls_once = settings.new_processes
+        self._rehearsed: Rehearsed | None = None  # until this process joins a generation
+        self._rank = -1  # in the newest generation
+        self._first_store: tuple[str, int] | None = None  # see `go_on`
+        self._keeps_heap = False
+        self._unseeded = unseeded.find()
+        self._was_profiling = is_profiling()
+
+    def _new_context(self, exact: bool, parallel: Parallel | None) -> ProcessContext:
+        client, settings = self._client, startup.read_settings()
+        return ProcessContext(
             client,
             _state(client.page, exact, parallel, client),
             Injector(client.page, client.wait_abort),
@@ -560,19 +694,6 @@ class _Worker:
             metrics=MetricsLog(settings.metrics_directory, say),
             node_directory=os.path.dirname(client.handover.directory),
         )
-        # The error that the train function has raised in the newest generation, unless an abort or
-        # a failed collective has caused it.
-        self._error: BaseException | None = None
-        self._can_start_again = bool(client.handover.directory)
-        # A call of the train function has come to `job.protect`, or only an abort prevented this.
-        self._has_entered = False
-        self._has_called, self._calls_once = False, settings.new_processes
-        self._rehearsed: Rehearsed | None = None  # until this process joins a generation
-        self._rank = -1  # in the newest generation
-        self._keeps_heap = False
-        self._unseeded = unseeded.find()
-        self._was_profiling = is_profiling()
-        self._watcher: Watcher  # set by `run`
 
     def run(self, *, is_ready: bool) -> None:
         """Carry out the orders of the agent until the job ends.
@@ -584,38 +705,84 @@ class _Worker:
             SystemExit: the job has failed, or it was drained.
             BaseException: the error of the train function that has ended the job.
         """
-        client, checkpoints = self._client, self._context.checkpoints
-        taken_over = new_process.continue_order(self._client.handover.continuation, self._context)
-        gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
-        gloo.freeze_gc_in_forked_children()
-        fills.try_out()
-        self._watcher = Watcher(client.page)
+        client, taken_over = self._client, None
+        if self._process.watcher is None:  # this is the first training of the process
+            taken_over = new_process.continue_order(client.handover.continuation, self._context)
+            gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
+            gloo.freeze_gc_in_forked_children()
+            fills.try_out()
+            self._process.watcher = Watcher(client.page)
         timeouts.note_default_group()
         self._open(reports=taken_over is None and not is_ready)
         if taken_over is not None:
             self._enter(*taken_over)
+        order = self._serve()
+        try:
+            groups.leave()
+        except DeviceFault as error:
+            say(str(error))  # the job is over, so this process need not be replaced
+        self._context.streams.close()
+        if isinstance(order, wire.EndScript):
+            self._stop(order)
+        self._end_training()
+
+    def _serve(self) -> wire.ReturnFromMain | wire.EndScript:
+        """Carry out orders, and return the one that ends the job."""
         while True:
             order, predecessor = self._next_order()
             if isinstance(order, wire.Start):
                 self._enter(order, predecessor)
             elif isinstance(order, wire.Import):
-                imports.import_all(_safe_to_import(order.modules), stop=client.has_order)
+                imports.import_all(_safe_to_import(order.modules), stop=self._client.has_order)
                 if order.rehearsal is not None:
                     self._rehearse(order.rehearsal)
             else:
-                client.page.act(Activity.STARTING)  # the rest of the script may take any time
-                try:
-                    groups.leave()
-                except DeviceFault as error:
-                    say(str(error))  # the job is over, so this process need not be replaced
-                self._context.streams.close()
-                if isinstance(order, wire.ReturnFromMain):
-                    with suppress(RuntimeError):  # a lost device does not undo the success
-                        self._context.protected.free()
-                    if checkpoints is not None and self._rank == 0:
-                        starts.finish(checkpoints, self._context.step)
-                    return
-                self._stop(order)
+                self._client.page.act(Activity.STARTING)  # the rest of the script may take any time
+                return order
+
+    def _end_training(self) -> None:
+        context = self._context
+        with suppress(RuntimeError):  # a lost device does not undo the success
+            context.protected.free()
+        self._process.arena = context.protected.context.arena
+        if context.checkpoints is not None and self._rank == 0:
+            starts.finish(context.checkpoints, context.step)
+
+    def go_on(self) -> TrainCall:
+        """Finish this job within its call, and return the call of the first generation of the next.
+
+        Raises:
+            BaseException: as a train function does. `_enter` handles it for the newest job.
+        """
+        client, (last, call) = self._client, self._entry
+        assert call is not None
+        client.is_interruptible = False
+        call.finish()
+        if self._loop_changes is not None:
+            self._loop_changes.end()  # the script has gone on after its loop, and does so again
+        self._finished(last, call)
+        if isinstance(order := self._serve(), wire.EndScript):
+            _end_at_once(order.exit_code)
+        self._context.streams.close()
+        self._end_training()
+        _trainings.end("", None, None)
+        _wait_for_next_job(self._process)
+        self._context, self._unseeded = self._new_context(False, None), frozenset()
+        self._open(reports=True)
+        start, _ = self._next_start()
+        self._entry = start, None
+        if (start.rank, start.world_size) != (last.rank, last.world_size):
+            self._renew_if_needed(start, None)  # the new process is behind
+        self._take_order(start)
+        call = self._join(start, None)
+        # A new group of this process still waits in the store of the default group.
+        self._first_store = self._first_store or (last.store_host, last.store_port)
+        client.enter(start.generation, self._first_store, start.world_size)
+        self._entry = start, call
+        call.loop_changes = self._loop_changes
+        call.seed_generators((), start.seed)
+        libraries.begin_call(call.steps.check)
+        return call
 
     def _rehearse(self, order: wire.Rehearsal) -> None:
         """Rehearse, unless this process has had a rank, or has something else to do."""
@@ -632,18 +799,20 @@ class _Worker:
     def wait_for_start(self) -> wire.Start:
         """Carry out orders up to the first `Start`, which stays in the queue."""
         self._open(reports=True)
+        start, predecessor = self._next_start()
+        self._client.put_back(start, predecessor)
+        CODE.enter(start.code)  # for the rest of the preamble
+        return start
+
+    def _next_start(self) -> tuple[wire.Start, Page | None]:
+        """Carry out orders up to the next `Start`. End this process if the job ends before."""
         while True:
             order, predecessor = self._next_order()
             if isinstance(order, wire.Start):
-                self._client.put_back(order, predecessor)
-                CODE.enter(order.code)  # for the rest of the preamble
-                return order
+                return order, predecessor
             # Modules are not imported ahead, because the preamble may still set their options.
             if not isinstance(order, wire.Import):
-                with suppress(OSError, ValueError):  # a full disk, or a closed stream
-                    sys.stdout.flush()
-                # The script could catch SystemExit, and would then continue without a rank.
-                os._exit(order.exit_code if isinstance(order, wire.EndScript) else 0)
+                _end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 0)
 
     def _open(self, *, reports: bool) -> None:
         """Begin to take orders. reports: tell the agent that this worker is ready."""
@@ -675,7 +844,7 @@ class _Worker:
                 self._persist(order)
             elif isinstance(order, ev.ScanCheckpoints):
                 self._report_checkpoint(order)
-            else:
+            elif not isinstance(order, wire.NextTraining):
                 return order, predecessor
 
     def _stop(self, order: wire.EndScript) -> NoReturn:
@@ -701,14 +870,45 @@ class _Worker:
 
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Call the train function once, and answer the order with exactly one report."""
-        client, context = self._client, self._context
+        context = self._context
         self._take_rank(start.rank)
         self._note_version(start.resume_point.version)
         context.protected.sections.include(start.resume_point.version)
-        context.protected.rank_state.borrowed.extend(client.take_lent_records())
+        context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
         self._name_loop_changes()
         self._renew_if_needed(start, predecessor)
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
+        self._take_order(start)
+        self._entry = start, None
+        try:
+            if not self._can_start_again:
+                preamble.check(start)
+                if not CODE.enter(start.code):
+                    raise ConfigError("this rank has other code than the job, and cannot restart")
+            call = self._join(start, predecessor)
+            self._entry = start, call
+            call.seed_generators(self._unseeded, start.seed)
+            if FILLS.is_usable():
+                call.fills.begin()
+            with self._continuing(start):
+                self._has_called = True
+                self._call(call)
+            start, last_call = self._entry  # the script may have gone on to further jobs
+            assert last_call is not None
+            last_call.finish()
+        except BaseException as error:
+            self._leave_after(error, *self._entry)
+        else:
+            self._has_entered = True
+            self._finished(start, last_call)
+        finally:
+            self._entry = start, None  # the call must not keep its objects alive
+            if predecessor is not None:
+                predecessor.close()
+        self._context.injector.reached("waiting", self._context.step)
+
+    def _take_order(self, start: wire.Start) -> None:
+        client, context = self._client, self._context
         self._error = None
         client.release()  # there is an order, so every rank has left its generation or is dead
         client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
@@ -718,42 +918,23 @@ class _Worker:
             connect = functools.partial(client.connect_to_next_node, start.generation)
             context.protected.rank_state.writer.sender = RecordSender(connect)
         context.injector.arm(start.injections, rank=start.rank, generation=start.generation)
-        call = None
-        try:
-            if not self._can_start_again:
-                preamble.check(start)
-                if not CODE.enter(start.code):
-                    raise ConfigError("this rank has other code than the job, and cannot restart")
-            call = self._join(start, predecessor)
-            call.seed_generators(self._unseeded, start.seed)
-            if FILLS.is_usable():
-                call.fills.begin()
-            with self._continuing(start):
-                self._has_called = True
-                self._call(call)
-            call.finish()
-        except BaseException as error:
-            _abort_collectives(call, error)
-            # The error of a service may be about its own GPU, so only our device is asked then.
-            harm = harm_of(Exception() if service_of(error) else error, context.device)
-            is_early = call is None or not call.steps.is_protected
-            is_outage = outage_of(error) or service_of(error)
-            is_own = is_early and not client.is_aborted(start.generation) and not is_outage
-            # Until the first commit, a survivor needs more memory than a new process.
-            is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
-            may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
-            self._has_entered |= call is not None and not is_own
-            if is_too_full:
-                self._make_room()
-            self._report(start, call, error, harm, reentered=may_retry)
-            self._clean_up(call, error, harm)
-        else:
-            self._has_entered = True
-            self._finished(start, call)
-        finally:
-            if predecessor is not None:
-                predecessor.close()
-        context.injector.reached("waiting", context.step)
+
+    def _leave_after(self, error: BaseException, start: wire.Start, call: TrainCall | None) -> None:
+        """Report the error that has ended a call, and leave its generation."""
+        _abort_collectives(call, error)
+        # The error of a service may be about its own GPU, so only our device is asked then.
+        harm = harm_of(Exception() if service_of(error) else error, self._context.device)
+        is_early = call is None or not call.steps.is_protected
+        is_outage = outage_of(error) or service_of(error)
+        is_own = is_early and not self._client.is_aborted(start.generation) and not is_outage
+        # Until the first commit, a survivor needs more memory than a new process.
+        is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
+        may_retry = (is_own or is_too_full) and self._has_entered and self._can_start_again
+        self._has_entered |= call is not None and not is_own
+        if is_too_full:
+            self._make_room()
+        self._report(start, call, error, harm, reentered=may_retry)
+        self._clean_up(call, error, harm)
 
     def _continuing(self, start: wire.Start) -> ExitStack:
         """Prepare torch for a call that is not the first one, until the result is closed."""
@@ -765,9 +946,9 @@ class _Worker:
         return patches
 
     def _call(self, call: TrainCall) -> None:
-        call.first_values = self._first_values
+        call.first_values = self.first_values
         call.loop_changes = None if call.is_rehearsal else self._loop_changes
-        with self._first_values.calling() if self._first_values else nullcontext():
+        with self.first_values.calling() if self.first_values else nullcontext():
             self._function(call)
 
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
@@ -790,12 +971,12 @@ class _Worker:
 
     def _set_back(self, start: wire.Start) -> bool:
         """Undo what the last call has changed, and return whether all of it could be undone."""
-        if self._first_values is None:
+        if self.first_values is None:
             return True
-        path = self._first_values.set_back()
-        if self._first_values.has_set_back:
+        path = self.first_values.set_back()
+        if self.first_values.has_set_back:
             self._context.streams.close()  # an open source may depend on these objects
-        if self._first_values.is_unsure:
+        if self.first_values.is_unsure:
             say(
                 f"rank {start.rank} needs a new process, because {path} is too large to be "
                 "compared with its first value, or cannot be read. To avoid this delay, map large "
@@ -841,10 +1022,11 @@ class _Worker:
         context.first_world_size = start.first_world_size or start.world_size
         self._prepare(start)
         self._prepare_disk(start, predecessor)
-        is_new = context.device is None
+        is_new = context.device is None and not dist.is_initialized()
         device = context.device or self._take_device(start, predecessor)
         self._rewind_generators()
-        self._watcher.enter(device)
+        assert self._process.watcher is not None
+        self._process.watcher.enter(device)
         context.injector.reached("joining", context.step)
         check = functools.partial(context.check, start.generation)
         check()
@@ -854,7 +1036,7 @@ class _Worker:
                 idle_rank_transfer.take(store, donor, context.protected, check)
         fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
         context.first_call.offer_seed(store)
-        if self._init_process_group:
+        if self._init_process_group and not dist.is_initialized():
             groups.join(store, start.rank, start.world_size, device)
             check()
         context.first_call.fetch_seed(store)
@@ -907,9 +1089,11 @@ class _Worker:
     def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
         preamble.check_nccl(nccl.READ_ONCE)
-        self._wait_for_gpu(start, predecessor)
+        is_first = self._process.device is None
+        if is_first:
+            self._wait_for_gpu(start, predecessor)
         is_aborting = self._client.is_aborting
-        device = self._context.device = groups.pick_device(start.local_rank)
+        device = self._process.device = self._context.device = groups.pick_device(start.local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
         state = self._context.protected.context
         if state.arena is not None and not state.arena.serve(device, start.local_rank):
@@ -919,7 +1103,7 @@ class _Worker:
             self._keeps_heap = heap.has_room(needed or None)
             if self._keeps_heap:
                 heap.keep_freed_memory(needed)
-        if device.type == "cuda":
+        if device.type == "cuda" and is_first:
             nccl.set_up()
             nccl.take_over_groups(device, is_aborting)
             side_streams.watch(device)
@@ -1129,8 +1313,8 @@ class _Worker:
         if self._error is None:
             error.__traceback__ = None
         self._leave_groups()
-        if self._first_values is not None:
-            self._first_values.thaw()
+        if self.first_values is not None:
+            self.first_values.thaw()
         device, is_cut = self._context.device, self._context.protected.live.placement.is_cut
         free_memory(device, all_of_it=harm is Harm.MEMORY, has_cycles=is_cut)
         self._client.leave()
@@ -1148,9 +1332,7 @@ class _Worker:
         The exit handlers of Python do not run, because they would use the device.
         """
         say(f"{why}: this process ends, and another one takes its rank")
-        with suppress(OSError, ValueError):  # a full disk, or a closed stream
-            sys.stdout.flush()
-        os._exit(DEVICE_LOST_EXIT_CODE)
+        _end_at_once(DEVICE_LOST_EXIT_CODE)
 
     def _finished(self, start: wire.Start, call: TrainCall) -> None:
         """Report that the train function has returned."""
@@ -1284,10 +1466,10 @@ class _Worker:
 class _WorkerWithoutScript(_Worker):
     """A worker whose new process has raised this error in its preamble; see new_process.py."""
 
-    def __init__(self, client: AgentClient, error: Exception) -> None:
-        super().__init__(client, lambda call: None, True, False, None)
+    def __init__(self, process: _Process, error: Exception) -> None:
+        super().__init__(process, lambda call: None, True, False, None)
         self._error_of_preamble = error
-        self._inherited_fds = [os.dup(fd) for fd in client.handover.continuation[:2]]
+        self._inherited_fds = [os.dup(fd) for fd in self._client.handover.continuation[:2]]
         self._first_rank: int | None = None
 
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
@@ -1304,3 +1486,23 @@ class _WorkerWithoutScript(_Worker):
 
     def _before_call(self, info: ErrorInfo) -> ErrorInfo:
         return info
+
+
+class _WorkerBehind(_Worker):
+    """A worker that lacks the result of an earlier training; see trainings.py.
+
+    It enters no generation, but it can write the state of the job to disk.
+    """
+
+    def __init__(self, process: _Process, behind: Behind) -> None:
+        super().__init__(process, lambda call: None, True, False, None)
+        self._request = ev.TrainingAsked(wire.SELF, *behind)
+        self._client.send(self._request)
+
+    def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
+        pass
+
+    def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
+        self._client.send(self._request)  # the leader may be a new one
+        self._client.wait_abort(start.generation, threading.TIMEOUT_MAX)
+        raise Interrupted(f"generation {start.generation} has ended")

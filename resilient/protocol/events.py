@@ -26,6 +26,7 @@ from resilient.protocol.model import (
     Remedy,
     Slot,
     StateCopy,
+    Training,
     Update,
     WaitKind,
     Worker,
@@ -251,6 +252,19 @@ class WorkerExited(Message, frozen=True):
     in_section: bool = False
     in_rehearsal: bool = False
     in_abort: bool = False
+
+
+class TrainingAsked(Message, frozen=True):
+    """The script of a worker has come to another training than that of this job.
+
+    Attributes:
+        number: that of the next training, or of an earlier one whose result the process lacks.
+        why: the reason for this lack.
+    """
+
+    worker: Worker
+    number: int
+    why: str = ""
 
 
 class CheckpointsInMemory(Message, frozen=True):
@@ -531,6 +545,7 @@ Event = (
     | WorkerFailed
     | WorkerFinished
     | WorkerExited
+    | TrainingAsked
     | CheckpointsInMemory
     | WorkersHung
     | WorkersStill
@@ -871,11 +886,16 @@ class AnnounceUpdate(Message, frozen=True):
 
 
 class Finish(Message, frozen=True):
-    """End the agents, because all processes have ended."""
+    """End the job, because all processes have ended, or wait for the next training.
+
+    Attributes:
+        next_training: the agents go on with this job. None: they end.
+    """
 
     outcome: Outcome
     root_cause: Fault | None
     reason: str
+    next_training: Training | None = None
 
 
 Effect = (

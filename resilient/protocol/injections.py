@@ -74,6 +74,7 @@ class Injection(msgspec.Struct, frozen=True):
         seconds: how long a hang or a fault of a machine lasts (None: for ever), or by how much each
             step takes longer.
         times: how often the fault happens; inf: at every occasion.
+        training: in which training of the script it happens, from 1; None: in any.
     """
 
     kind: str
@@ -84,6 +85,7 @@ class Injection(msgspec.Struct, frozen=True):
     code: Annotated[int, Meta(ge=0, le=255)] = 1
     seconds: Annotated[float, Meta(ge=0, le=sys.float_info.max)] | None = None
     times: Annotated[float, Meta(ge=1)] = 1
+    training: Annotated[int, Meta(ge=1)] | None = None
 
     def matches(self, point: str, *, rank: int, step: int, generation: int) -> bool:
         """Return whether the fault belongs to this occasion, without regard to how often it has

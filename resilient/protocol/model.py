@@ -889,6 +889,20 @@ def stop_reason(signum: int) -> str:
     return f"asked to stop by signal {signum}" if signum else "the script has called job.stop()"
 
 
+class Training(Struct, frozen=True):
+    """One of the trainings of a script. Each of them is a job; see process/trainings.py.
+
+    Attributes:
+        number: counts the calls of train functions, from 1.
+        nodes: those whose processes come from the training before, in the order of their ranks.
+        num_returns: how often in a row the script has started again without a new step.
+    """
+
+    number: int = 1
+    nodes: tuple[str, ...] = ()
+    num_returns: int = 0
+
+
 class Config(Struct, frozen=True):
     """The options of the user. Times are in seconds.
 
@@ -934,6 +948,7 @@ class Config(Struct, frozen=True):
         max_skips: how often this start of the job may decide to skip steps.
         skipped_steps: the steps that the user has chosen to skip.
         time_between_faults_s: see `Setbacks.given_s`.
+        training: the one that this job runs.
     """
 
     min_world_size: int | None = 1
@@ -964,6 +979,7 @@ class Config(Struct, frozen=True):
     max_skips: int = 10
     skipped_steps: StepSpans = ()
     time_between_faults_s: float = 0.0
+    training: Training = Training()
 
     @property
     def start_s(self) -> float:

@@ -176,11 +176,17 @@ class Page:
             num_bytes = limit_bytes - (limit_bytes - HEADER_BYTES) % unit_bytes
         os.ftruncate(fd, num_bytes)
         page = cls(fd)
-        page._words[_GENERATION] = -1
-        page._words[_PERSISTED] = -1
-        page._words[_PROGRESS_NS] = time.monotonic_ns()
-        page.set_loss(None)
+        page.reset()
         return page
+
+    def reset(self) -> None:
+        """Forget a training while the worker waits. What belongs to its process stays."""
+        kept = self._words[_INJECTIONS], self._words[_SEQUENCE]
+        self._map[:] = bytes(HEADER_BYTES)
+        self._words[_INJECTIONS], self._words[_SEQUENCE] = kept
+        self._words[_GENERATION] = self._words[_PERSISTED] = -1
+        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.set_loss(None)
 
     def close(self) -> None:
         self._words.release()

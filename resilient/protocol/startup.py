@@ -26,6 +26,11 @@ GIVEN_UP = ".given-up-after"
 until the bucket has given up its newer checkpoints, too."""
 
 
+def place_of_training(place: str, number: int) -> str:
+    """Return the directory or the URL of a training, if that of the first one is `place`."""
+    return f"{place.rstrip('/')}/training-{number}" if place and number > 1 else place
+
+
 class CheckpointOptions(msgspec.Struct, frozen=True):
     """Options for checkpoints on disk.
 
@@ -36,6 +41,7 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
         command: identifies the script, its arguments and how far it goes back.
         roll_back, skip_steps: the number of `--roll-back` or 0, and the steps that it is to skip.
         has_bucket: the agent copies the checkpoints to object storage.
+        has_sequel: a later training has begun, so this one runs only for its result.
     """
 
     directory: str
@@ -47,6 +53,7 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     roll_back: int = 0
     skip_steps: StepSpans = ()
     has_bucket: bool = False
+    has_sequel: bool = False
 
     @property
     def marker(self) -> Path:
@@ -88,6 +95,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         resizing_option: the option with which the number of ranks may change, or "".
         shelf_paths: the files of the `Shelf` with the code versions.
         job_directory: the temporary directory of the job on this node. "": there is none.
+        training: the number of the training that this job runs.
+        results_directory: has the results of the earlier trainings. "": there is none.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -105,6 +114,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     resizing_option: str = ""
     shelf_paths: tuple[str, ...] = ()
     job_directory: str = ""
+    training: int = 1
+    results_directory: str = ""
     interrupt_timeout_s: float = Config().interrupt_timeout_s
     kill_timeout_s: float = Config().kill_timeout_s
 

@@ -243,6 +243,12 @@ class ReturnFromMain(Message, frozen=True):
     """Every rank has finished, so return from the train function to the script."""
 
 
+class NextTraining(Message, frozen=True):
+    """The job of the next training has begun. These variables have its `WorkerSettings`."""
+
+    environment: dict[str, str]
+
+
 class EndScript(Message, frozen=True):
     """The job has ended for another reason. Raise your own error again, or exit with this code.
 
@@ -264,6 +270,7 @@ FromWorker = Union[
     events.WorkerFailed,
     events.WorkerFinished,
     events.Persisted,
+    events.TrainingAsked,
     events.DrainRequested,
     TrainsOn,
     HandlesStop,
@@ -287,6 +294,7 @@ FromAgent = Union[
     MayPersist,
     StopNotice,
     ReturnFromMain,
+    NextTraining,
     EndScript,
     Import,
 ]

@@ -297,6 +297,7 @@ class Protected:
         self.sources.give_up()
         if self.context.memory_checkpoints is not None:
             self.context.memory_checkpoints.unmap()
+            self.context.memory_checkpoints.memory.close_when_unused()
 
 
 for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled

@@ -40,6 +40,7 @@ of each that is inside on these nodes (on all, if none is named).
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
     exited w1 -11 abort          it has crashed while it aborted its collectives
+    asked w0 training=2          its script has come to this training; see `config training=`
     stepped w0 step=1 gb=60      its first step has left a state of this size
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     waiting w0 w1                each has been in one wait for the learned time
@@ -230,8 +231,9 @@ def show_effect(effect: ev.Effect) -> str:
             )
         case ev.Release(node):
             return f"release {node}"
-        case ev.Finish(outcome, cause, _):
-            return f"finish {outcome.value}; cause: {show_fault(cause)}"
+        case ev.Finish(outcome, cause, _, following):
+            then = f"; next: {following}" if following else ""
+            return f"finish {outcome.value}; cause: {show_fault(cause)}{then}"
     raise AssertionError(effect)
 
 
@@ -497,6 +499,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         _generation(line, state),
         remedy=Remedy[line.options["remedy"].upper()] if "remedy" in line.options else None,
     ),
+    "asked": lambda line, _: ev.TrainingAsked(line.worker(), line.number("training", 2), "why"),
     "pace": lambda line, _: ev.PaceMeasured(float(line.words[0])),
     "room": lambda line, _: ev.RoomForSpares(line.words[0], "none" not in line.words),
     "health": lambda line, _: ev.HealthCheckFailed(parse_slot(line.words[0]), "bad"),

@@ -111,7 +111,8 @@ class Health:
         while the job runs.
         """
         of_node = (check for check in self._long_checks if check.slot is None)
-        if not self._long_checks or not is_fit(of_node):
+        is_free = not any(self._processes())  # ranks may have come from an earlier training
+        if is_free and not (self._long_checks and is_fit(of_node)):
             await self._run_long_checks()
         checks = await self._round()
         self._standings = standings(self._standings, checks, num_bad=1)

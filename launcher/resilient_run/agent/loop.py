@@ -32,7 +32,9 @@ from resilient.protocol.model import (
     Plan,
     Slot,
     Status,
+    Training,
     WaitKind,
+    WorkerReport,
 )
 from resilient_run import slurm
 from resilient_run.agent import backends, copy_survey, init_reaper, next_node
@@ -54,7 +56,7 @@ from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.exit_codes import exit_code
+from resilient_run.exit_codes import EXIT_CODES, exit_code
 from resilient_run.network import addresses, names, peers
 from resilient_run.options import Options
 from resilient_run.output.console import Console
@@ -68,9 +70,9 @@ from resilient_run.report.text import fault_text, place_text, update_text
 from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers import code_versions, environment
 from resilient_run.workers.diagnostics import write_error_file
+from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.logs import Logs
 from resilient_run.workers.pool import WorkerPool
-from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import scratch
 
 SHOW_S = 0.25
@@ -89,14 +91,16 @@ class Agent:
         has_seen_end: the whole job has ended, and not only this node.
         was_stopped: it was asked to stop.
         was_drained: `resilient drain` has taken this node out of the job.
+        next_training: this node goes on with the job of this training; see trainings.py.
     """
 
-    def __init__(self, options: Options, zygote: ZygoteChannel) -> None:
-        self.options = options
-        self.zygote = zygote
+    def __init__(self, options: Options, inherited: Inheritance) -> None:
+        self.options, self.inherited = options, inherited
+        self.zygote = zygote = inherited.zygote
         self.console = Console(is_program=options.adapt)
         self.reminder = Reminder("the directories of the logs and checkpoints", self.console.say)
         self.logs = Logs(options)
+        inherited.files.callback(self.logs.close)
         max_ranks = options.num_slots * options.config.max_nodes
         self.stores = Stores(
             zygote, self.console.say, max_ranks, options.host, options.master_port, options.ports
@@ -110,11 +114,11 @@ class Agent:
             bool(options.rendezvous.secret),
         )
         code = code_versions.CodeVersions(
-            options.launch, options.node, others, self.console.say, self._give_up
+            options.launch, options.node, others, self.console.say, self._give_up, inherited.shelf
         )
         self.pool = WorkerPool(
             options,
-            zygote,
+            inherited,
             self.logs,
             code,
             feed=self.feed,
@@ -159,6 +163,7 @@ class Agent:
         )
         self.records = MachineRecords(options.machine_file, self.console.say)
         self.has_seen_end = self.was_stopped = self.was_drained = False
+        self.next_training: Training | None = None
         self.leading: Leading | None = None
         self.meeting: RendezvousSession | None = None
         self.survey = copy_survey.CopySurvey(
@@ -197,7 +202,11 @@ class Agent:
             silent=lambda silent_s, num_peers: self.feed(nm.PeersSilent(silent_s, num_peers)),
             ttl_s=options.rendezvous.ttl_s,
         )
-        self.state = node.initial(options.node_config)
+        workers = {
+            its.worker: WorkerReport(its.worker, Status.STARTING, its.slot)
+            for its in inherited.processes
+        }
+        self.state = node.initial(options.node_config).with_inventory(workers=workers)
         self._events: deque[nm.NodeEvent] = deque()
         self._effects: deque[nm.NodeEffect] = deque()
         self._advancing = False
@@ -227,12 +236,24 @@ class Agent:
                 os.close(claimed)
             self.reminder.begin("the temporary files to be removed, and the logs to be closed")
             self.console.close()
-            self.stores.close_before(math.inf)
-            self.zygote.close()
-            scratch.remove(self.options.launch.scratch)  # if the zygote could not
-            self.logs.close()
+            self._close_or_keep_stores()
+            if self.next_training is None:
+                self.zygote.close()
+                scratch.remove(self.options.launch.scratch)  # if the zygote could not
+                self.inherited.files.close()
             self.journal.close()
             self.reminder.close()
+
+    def _close_or_keep_stores(self) -> None:
+        """With --adapt, the processes keep their groups, and so need the first store of these."""
+        inherited, following = self.inherited, self.next_training
+        keeps_groups = self.options.adapt and following is not None and bool(following.nodes)
+        if keeps_groups and not self.options.config.training.nodes:
+            inherited.stores.callback(self.stores.close_before, math.inf)
+        else:
+            self.stores.close_before(math.inf)
+        if not keeps_groups:
+            inherited.stores.close()
 
     async def _run(self) -> int:
         loop = self.loop = asyncio.get_running_loop()
@@ -255,6 +276,8 @@ class Agent:
         has_copies = loop.create_task(self._start_copies())
         machine = loop.create_task(self.records.read(self.options.machine))
         is_warm = self.pool.open(loop)
+        while self.inherited.signals:
+            self.feed(nm.Signalled(self.inherited.signals.pop()))
         loop.call_later(SHOW_S, self._show)
         try:
             await self._wait_for_imports(is_warm)
@@ -265,8 +288,10 @@ class Agent:
             if not self._done.done():
                 self.reminder.begin("the address of the rendezvous")
                 await self._meet(machine.result())
+                self.pool.call_inherited()
                 self.health.start()
             end = await self._done
+            self.next_training = end.next_training
             if end.outcome is Outcome.MISCONFIGURED and self.state.lease.incarnation is None:
                 raise ConfigError(end.reason)
             leads = self.leading is not None
@@ -291,9 +316,10 @@ class Agent:
         await self.pool.writer.finish(timeout_s, has_failed=end.outcome not in SUCCESSFUL)
         await self.records.finish()
         self.console.close()
-        self.logs.close()
+        if self.next_training is None:
+            self.inherited.files.close()
         self._tell_end(end, leads)
-        if end.outcome not in SUCCESSFUL:
+        if end.outcome not in SUCCESSFUL and self.next_training is None:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
             source = logs.error_file if logs is not None else ""
             write_error_file(self.options.error_file, end.reason, end.cause, source)
@@ -301,6 +327,12 @@ class Agent:
         await self.copies.finish()
         code = exit_code(end.outcome or Outcome.UNRECOVERABLE, end.cause, end.signum)
         self.was_drained = end.by_command
+        if self.next_training is not None and (
+            self.state.stop.asked or self.state.stop.signalled_s
+        ):
+            self.console.say(f"stopped before training {self.next_training.number} of the script")
+            self.next_training, self.was_stopped = None, True
+            return code or EXIT_CODES[Outcome.DRAINED]
         return code
 
     async def _wait_for(self, what: str, *futures: asyncio.Future[Any]) -> None:
@@ -380,15 +412,22 @@ class Agent:
         self.node_tests.close()
         if self.leading is not None:
             self.leading.stop()
-        gone = await self.pool.wait_all_gone()
+        gone = await self.pool.wait_all_gone(goes_on=self.next_training is not None)
         self.pool.close()
+        if self.next_training is not None:
+            self.pool.leave_to_next_job()
+            published = self.state.plans.published
+            self.inherited.code = published.code if published else self.inherited.code
         if self.meeting is not None:
             await self.meeting.end(certain=gone)
         self.listener.close()  # last: for the other nodes, this is the end of the agent
 
     def _tell_end(self, end: nm.End, leads: bool) -> None:
         """Write the report if this node leads, or else one line if the job has not succeeded."""
-        if end.outcome is not None and leads and self.pool.plan is not None:
+        following = end.next_training
+        if following is not None and not following.nodes:
+            self.console.say(f"{end.reason}. So the script starts again")
+        elif end.outcome is not None and leads and self.pool.plan is not None:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
             # A rank does not print the traceback of a failed collective.
             is_shown = logs is not None and logs.is_shown
@@ -406,7 +445,7 @@ class Agent:
                 self.console.say(f"FAILED: {fault_text(end.cause, with_message=True)}")
                 self.console.say(place_text(end.cause))
             self.console.say(end.reason)
-        if end.outcome is Outcome.DONE:
+        if end.outcome is Outcome.DONE and following is None:
             self._tell_unused_options(leads)
 
     def _tell_unused_options(self, leads: bool) -> None:

@@ -20,6 +20,7 @@ import numpy
 import torch
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
+from resilient.protocol.startup import place_of_training
 from resilient.state.copies.checkpoint_files import (
     STEP_DIR,
     check_files,
@@ -83,6 +84,8 @@ def _newest_in(directory: Path) -> Path:
         raise ConfigError(
             f"{directory} has no complete checkpoint: give the --checkpoint-dir of a job"
         )
+    if (later := Path(place_of_training(str(directory), 2))).is_dir():
+        say(f"this is the first training of the script. For the next one, export {later}")
     return step_dir(directory, step)
 
 

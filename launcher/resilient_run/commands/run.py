@@ -110,14 +110,13 @@ def _open_missing_streams() -> None:
 
 
 def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
-    from resilient_run.agent.loop import Agent
+    from resilient_run.agent import trainings
     from resilient_run.workers.process import ZygoteChannel
 
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
     gc.enable()
     try:
-        agent = Agent(options, ZygoteChannel(zygote_pid, channel))
-        code = agent.run()
+        agent, code = trainings.run(options, ZygoteChannel(zygote_pid, channel))
         if agent.has_seen_end:
             slurm.tell_machine_file(options.machine_file)
         if options.farewell_path:  # `resilient adapt` speaks to Slurm when its program has ended

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Precautions, Spike
-from resilient.protocol.events import AnswerRelease, Effect, ReleaseRequested
+from resilient.protocol.events import AnswerRelease, Effect, ReleaseRequested, TrainingAsked
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -42,6 +42,7 @@ from resilient.protocol.model import (
     StateCopy,
     Status,
     Symptom,
+    Training,
     Update,
     UpdateStage,
     Version,
@@ -563,6 +564,8 @@ class JobState(Durable, frozen=True):
         avoided_node: the script has failed there before any training, and has got one more start
             with a standby node in its place. `--max-restarts` does not count this one either.
         node_drains: the first request of each node to stop, if this leader has got it.
+        behind: the workers that lack the result of an earlier training; see sequel.py.
+        next_training: the job that follows this one, as far as this is decided.
     """
 
     config: Config
@@ -585,6 +588,8 @@ class JobState(Durable, frozen=True):
     drain: Drain | None = None
     node_drains: Mapping[str, Drain] = {}
     ending: Ending | None = None
+    behind: Mapping[Worker, TrainingAsked] = {}
+    next_training: Training | None = None
 
     @property
     def outcome(self) -> Outcome | None:

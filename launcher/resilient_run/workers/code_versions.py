@@ -78,6 +78,7 @@ class CodeVersions:
     Args:
         say: prints one line for the user.
         leave: ends this node with a reason.
+        shelf: that of an earlier job of this agent.
     """
 
     def __init__(
@@ -87,8 +88,9 @@ class CodeVersions:
         others: OtherAgents,
         say: Callable[[str], None],
         leave: Callable[[str], None],
+        shelf: Shelf | None = None,
     ) -> None:
-        self.shelf = Shelf.create()
+        self.shelf = shelf or Shelf.create()
         self._launch, self._node, self._others = launch, node, others
         self._say, self._leave = say, leave
         self._plan: Plan | None = None

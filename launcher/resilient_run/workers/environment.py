@@ -145,6 +145,8 @@ def of_settings(
         resizing_option=_resizing_option(options),
         shelf_paths=shelf.paths,
         job_directory=options.launch.scratch,
+        training=options.config.training.number,
+        results_directory=options.results_directory,
         interrupt_timeout_s=options.config.interrupt_timeout_s,
         kill_timeout_s=options.config.kill_timeout_s,
     )

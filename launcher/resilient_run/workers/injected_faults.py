@@ -26,9 +26,14 @@ def _bits(word: int) -> list[int]:
 
 
 class InjectedFaults:
-    """The options `--inject` of one agent. All times are those of the monotonic clock."""
+    """The options `--inject` of one agent. All times are those of the monotonic clock.
+
+    Attributes:
+        training: the number of the training that runs.
+    """
 
     def __init__(self, specs: Sequence[str]) -> None:
+        self.training = 1
         self._specs = specs
         self._faults = [injections.parse(spec) for spec in specs]
         # The keys are indexes of the options.
@@ -61,7 +66,8 @@ class InjectedFaults:
         for page in living if self._specs else ():
             num_done.update(_bits(page.read().injections_fired))
         for index, fault in enumerate(self._faults):
-            if fault.kind in injections.OF_MACHINES and generation == (fault.generation or 0):
+            is_now = (generation, self.training) == (fault.generation or 0, fault.training or 1)
+            if fault.kind in injections.OF_MACHINES and is_now:
                 chosen = (its for its in members if fault.rank in (None, its.rank))
                 self._local_ranks[index] = {its.slot.local_rank for its in chosen}
 
@@ -69,7 +75,8 @@ class InjectedFaults:
             fault = self._faults[index]
             if fault.kind in injections.OF_MACHINES:
                 return self._of_machine(index, member.slot.local_rank, now_s)
-            return self._specs[index] if num_done[index] < fault.times else ""
+            is_due = num_done[index] < fault.times and fault.training in (None, self.training)
+            return self._specs[index] if is_due else ""
 
         return [tuple(text(index, its) for index in range(len(self._specs))) for its in members]
 

@@ -60,11 +60,11 @@ from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
 from resilient_run.workers import diagnostics, environment, gpu_keeper, probe, stacks
 from resilient_run.workers.code_versions import CodeVersions
-from resilient_run.workers.injected_faults import InjectedFaults
+from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.logs import Logs, WorkerLogs
 from resilient_run.workers.memory_budget import MemoryBudget
 from resilient_run.workers.peer_pages import PeerPages
-from resilient_run.workers.process import WorkerProcess, ZygoteChannel
+from resilient_run.workers.process import WorkerProcess
 from resilient_run.workers.rank_pages import RankPages
 from resilient_run.workers.rehearsals import Rehearsals
 from resilient_run.workers.services import NodeServices
@@ -121,7 +121,7 @@ class WorkerPool:
     def __init__(
         self,
         options: Options,
-        zygote: ZygoteChannel,
+        inherited: Inheritance,
         logs: Logs,
         code: CodeVersions,
         *,
@@ -133,7 +133,8 @@ class WorkerPool:
         fail: Callable[[Exception], None],
     ) -> None:
         self.options = options
-        self.zygote = zygote
+        self.zygote = zygote = inherited.zygote
+        self._inherited = inherited
         self.logs = logs
         self.code = code
         self.processes: dict[Worker, WorkerProcess] = {}
@@ -158,7 +159,8 @@ class WorkerPool:
         self._budget = MemoryBudget(options, self._memory, zygote, self._see, say)
         self._unfit_gpus: set[int] = set()  # by local rank
         self.writer = WriterProcess(zygote, self._memory, say, lambda: connect(None))
-        self.injected = InjectedFaults(options.injections)
+        self.injected = inherited.injected
+        self.injected.training = options.config.training.number
         self._reported_checkpoints: tuple[StateCopy, ...] = ()
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self._pages_given = -1, -1  # the attempt and the step; see `_persist`
@@ -210,7 +212,48 @@ class WorkerPool:
         forked."""
         self.loop = loop
         loop.call_later(POLL_S, self._poll)
-        return self._watch_zygote()
+        is_warm = self._watch_zygote()
+        if self._inherited.is_warm:
+            is_warm.set_result(None)
+        while self._inherited.processes:
+            self._take_over(self._inherited.processes.pop())
+        return is_warm
+
+    def _take_over(self, process: WorkerProcess) -> None:
+        """Make a worker of the training before one of this job."""
+        assert process.request is not None and process.pidfd is not None
+        self.processes[process.worker], self.worker_logs[process.worker] = process, process.logs
+        variables = process.request.environment | self._settings
+        process.request = replace(process.request, environment=variables)
+        process.ready, process.asked = False, None
+        process.page.reset()
+        self.loop.add_reader(process.socket, self._on_worker, process)
+        self.loop.add_reader(process.pidfd, self._on_ended, process.worker, process.pidfd)
+
+    def call_inherited(self) -> None:
+        """Let the workers of the training before begin this one."""
+        for process in self.processes.values():
+            process.send(wire.NextTraining(self._settings))
+
+    def leave_to_next_job(self) -> None:
+        """Pass the zygote and the waiting workers on. Call this after `wait_all_gone`."""
+        inherited = self._inherited
+        self.loop.remove_reader(self.zygote.socket)
+        inherited.is_warm = self.is_warm is not None and self.is_warm.done()
+        inherited.shelf = self.code.shelf
+        for process in [its for its in self.processes.values() if self._stays(its)]:
+            assert process.pidfd is not None
+            self.loop.remove_reader(process.socket)
+            self.loop.remove_reader(process.pidfd)
+            inherited.processes.append(self.processes.pop(process.worker))
+        while self._zygote_timers:
+            self._zygote_timers.popitem()[1].cancel()
+        self.rank_pages.close()
+        self._memory.close_when_unused()
+        self._arenas.close_when_unused()
+
+    def _stays(self, process: WorkerProcess) -> bool:
+        return process.asked is not None and process.pidfd is not None and not process.must_end
 
     def _watch_zygote(self) -> asyncio.Future[None]:
         self.is_warm = self.loop.create_future()
@@ -226,20 +269,28 @@ class WorkerPool:
     def _kill_timeout_s(self) -> float:
         return self._footprint.end_s(self.options.config.kill_timeout_s)
 
-    async def wait_all_gone(self) -> bool:
-        """Kill all workers. Return whether all of them have ended in time."""
+    async def wait_all_gone(self, *, goes_on: bool) -> bool:
+        """Kill all workers. Return whether all of them have ended in time.
+
+        Args:
+            goes_on: another job follows, so the workers that wait for it are left out.
+        """
         for timer, _ in self._delayed_spares.values():
             timer.cancel()
         self._delayed_spares.clear()
-        for worker in sorted(self.processes):
-            self._kill(ev.KillWorker(worker, "this node leaves"))
+        for worker, process in sorted(self.processes.items()):
+            if not (goes_on and self._stays(process)):
+                self._kill(ev.KillWorker(worker, "this node leaves"))
         if not self._has_zygote:
             # The workers were killed, but without the zygote, nobody reports their end.
             return False
-        if self.processes:
+        if not self._are_all_gone():
             self._all_gone = self.loop.create_future()
             await asyncio.wait([self._all_gone], timeout=self._kill_timeout_s)
-        return not self.processes
+        return self._are_all_gone()
+
+    def _are_all_gone(self) -> bool:
+        return all(map(self._stays, self.processes.values()))
 
     def kill_without_zygote(self) -> None:
         """Kill what the workers have started, after the zygote has ended or has stopped answering.
@@ -347,10 +398,12 @@ class WorkerPool:
             self.options, plan, slot, self.roles, effect.restart_count, logs.error_file
         )
         values.update(self._settings)
-        values[CODE_VERSION] = effect.code or None
-        self.code.prepare(effect.code)
+        code = effect.code or self._inherited.code
+        values[CODE_VERSION] = code or None
+        self.code.prepare(code)
         attach = self.options.launch.kind != "command"
         has_begun = self.managed or bool(plan and plan.first_world_size)
+        has_begun |= bool(self.options.config.training.nodes)
         is_late = has_begun or values["RANK"] is None
         process = self.zygote.fork(worker, slot, values, logs, attach=attach, is_late=is_late)
         self.processes[worker] = process
@@ -402,7 +455,10 @@ class WorkerPool:
         self._memory.end_transfers()
         in_thread(self._memory.free_except, ())  # the rest of the script may need this memory
         for worker in effect.workers:
-            self._send(worker, wire.ReturnFromMain())
+            if (process := self.processes.get(worker)) is not None and process.asked is not None:
+                self._see(process.asked)  # a new leader closes the job again
+            else:
+                self._send(worker, wire.ReturnFromMain())
         self.detector.close(time.monotonic())
 
     def _stop_workers(self, effect: ev.Stop) -> None:
@@ -676,7 +732,7 @@ class WorkerPool:
         path = scratch.of_worker(self.options.launch.scratch, number)
         self.loop.call_later(SWEEP_DELAY_S, scratch.remove_of_worker, path)
         self._see(event)
-        if not self.processes and self._all_gone is not None and not self._all_gone.done():
+        if self._all_gone is not None and not self._all_gone.done() and self._are_all_gone():
             self._all_gone.set_result(None)
 
     def _is_aborting(self, process: WorkerProcess) -> bool:
@@ -744,6 +800,10 @@ class WorkerPool:
                 self.rehearsals.note_devices()
                 self._footprint = self._footprint.with_device(True)
             case ev.WorkerJoined() | ev.SizeFixed() | ev.Persisted():
+                self._see(message)
+            case ev.TrainingAsked():
+                if message.number > self.options.config.training.number:
+                    process.asked = message
                 self._see(message)
             case ev.WorkerRestored():
                 self.rank_pages.restored(process.worker)

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import Slot, Worker
 from resilient.protocol.page import Page
@@ -58,6 +59,7 @@ class WorkerProcess:
         request: that with which its first process was forked.
         renewal: a new process continues as this worker when the present one has ended.
         must_end: the agent has begun to end the worker, so it gets no new process.
+        asked: its request for the next training.
     """
 
     worker: Worker
@@ -75,6 +77,7 @@ class WorkerProcess:
     request: zg.Fork | None = None
     renewal: Renewal | None = None
     must_end: bool = False
+    asked: ev.TrainingAsked | None = None
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

@@ -80,6 +80,10 @@ class RankPages:
         self._restored.discard(worker)
         self._prune()
 
+    def close(self) -> None:
+        while self._of_dead:
+            self._of_dead.popitem()[1].close()
+
     def _prune(self) -> None:
         for held in self._by_rank.values():
             del held[:-NUM_KEPT]

@@ -18,6 +18,7 @@ import ctypes
 import os
 import resource
 import struct
+import weakref
 from collections.abc import Iterable
 from itertools import islice
 from typing import ClassVar
@@ -95,6 +96,14 @@ class RegionFiles:
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
     def close(self) -> None:
-        while self._further:
-            os.close(self._further.popitem()[1])
-        os.close(self.fd)
+        _close(self.fd, self._further)
+
+    def close_when_unused(self) -> None:
+        """Close the files when this object is freed. Until then, a thread may still use them."""
+        weakref.finalize(self, _close, self.fd, self._further)
+
+
+def _close(fd: int, further: dict[int, int]) -> None:
+    while further:
+        os.close(further.popitem()[1])
+    os.close(fd)

@@ -307,6 +307,11 @@ class Arena:
             self._node.free(start_of(self._index), start_of(self._index + 1))
             self._write(ArenaRecord())
 
+    def close(self) -> None:
+        """Leave for good, because another training follows, which has other arenas."""
+        self.leave()
+        self._node.close_when_unused()
+
     def _own_index(self) -> int:
         """Return the index of the own arena. The first call claims an empty one."""
         node = self._node

@@ -24,10 +24,10 @@ EXACT = Path(__file__).with_name("exact_script.py")
 
 
 def read_journal(directory: Path) -> list[dict]:
-    """Return the complete lines of the journal of the agent that has this directory."""
-    paths = list(directory.glob("logs/*/journal.jsonl"))
-    lines = paths[0].read_bytes().split(b"\n") if paths else [b""]
-    return [json.loads(line) for line in lines[:-1]]
+    """Return the complete lines of the journals of the agent that has this directory. It has one
+    for each training."""
+    paths = sorted(directory.glob("logs/*/journal.jsonl"), key=os.path.getmtime)
+    return [json.loads(line) for path in paths for line in path.read_bytes().split(b"\n")[:-1]]
 
 
 @dataclass

@@ -58,6 +58,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkerFailed(W0, 0, 5, ERROR, False, LIVE),
         ev.WorkerFinished(W0, 0, 5, LIVE),
         ev.WorkerExited(W0, -9, 5),
+        ev.TrainingAsked(W0, 2),
         ev.WorkersHung(0, (W0, W1), 5, 0.0),
         ev.WorkersStill(0, (W0, W1), 5, 30.0),
         ev.ServiceAwaited(0),

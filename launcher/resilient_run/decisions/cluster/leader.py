@@ -318,13 +318,13 @@ class _Turn:
                     orders = []
                     assert self.state.job is not None
                     self.publish(plan)
-                case ev.Finish(outcome, cause, reason):
+                case ev.Finish(outcome, cause, reason, next_training):
                     self.order(orders)
                     orders = []
                     assert self.state.job is not None
                     drain = self.state.job.drain
                     signum = self.state.signum if drain is None else drain.signum
-                    self.write(ch.Closed(reason, outcome, cause, signum))
+                    self.write(ch.Closed(reason, outcome, cause, signum, next_training))
                 case ev.ExcludeSlot() | ev.JudgeNode() | ev.MoveRanks() | ev.SkipSteps():
                     pass  # it is only for the journal and the console
                 case ev.ListMachine() | ev.ClearMachine() | ev.CountFault():

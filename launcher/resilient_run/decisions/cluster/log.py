@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from resilient.protocol.events import Effect, Event, ExcuseRanks, Message
-from resilient.protocol.model import Fault, Outcome, Plan
+from resilient.protocol.model import Fault, Outcome, Plan, Training
 from resilient_run.decisions.state import Durable
 
 
@@ -113,12 +113,14 @@ class Closed(Message, frozen=True):
     Attributes:
         cause: the fault from which the exit code of an unmodified script is derived.
         signum: the signal that has ended the job; None if there was none.
+        next_training: see `events.Finish`.
     """
 
     reason: str
     outcome: Outcome | None = None
     cause: Fault | None = None
     signum: int | None = None
+    next_training: Training | None = None
 
 
 Change = NodeArrived | NodeGone | LeaderChanged | Reported | Published | Ordered | Closed

@@ -533,7 +533,8 @@ def _aborted(state: NodeState, generation: int) -> NodeState:
 
 def _closed(state: NodeState, change: ch.Closed, now_s: float) -> _Result:
     """End the agent, because the job has ended."""
-    return _end(state, nm.End(change.reason, change.outcome, change.cause, change.signum))
+    end = nm.End(change.reason, change.outcome, change.cause, change.signum)
+    return _end(state, replace(end, next_training=change.next_training))
 
 
 _CHANGES: dict[type[Any], Callable[[NodeState, Any, float], _Result]] = {

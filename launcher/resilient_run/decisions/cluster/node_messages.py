@@ -16,6 +16,7 @@ from resilient.protocol.model import (
     Machine,
     Outcome,
     Plan,
+    Training,
     Update,
     Worker,
 )
@@ -358,6 +359,7 @@ class End(Struct, frozen=True):
     cause: Fault | None = None
     signum: int | None = None
     by_command: bool = False
+    next_training: Training | None = None
 
 
 NodeEffect = (

@@ -104,7 +104,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, union
-from resilient_run.decisions import updates
+from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.policy import explain, is_victim, root_cause
@@ -976,6 +976,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _failed,      _failed,      _failed,      _failed,      _failed,      _left_closed),
     ev.WorkerExited: _row(
         _exited_forming, _exited,   _exited,      _exited,      _exited,      _exited_closed),
+    ev.TrainingAsked: _always(sequel.handle_request),
     ev.WorkersHung: _row(
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
     ev.WorkersStill: _row(

@@ -53,6 +53,7 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
     disk first."""
     config = draft.state.config
     has_time = outcome in (Outcome.DONE, Outcome.OUTAGE)  # an outage may hit the write, too
+    has_time |= draft.state.next_training is not None and draft.state.drain is None
     # A write that is under way continues, even if the outcome changes.
     ending = draft.state.ending or Ending(outcome)
     timeout_s = config.last_write_timeout_s if has_time or ending.is_precaution else config.grace_s
@@ -430,6 +431,18 @@ def advance_closed(draft: DecisionDraft) -> None:
     state, ending = draft.state, draft.state.ending
     assert ending is not None
     if state.wait is None:
-        draft.set_ending(finished=True)
-        cause = None if ending.outcome in (Outcome.DONE, Outcome.NOT_SAVED) else state.root_cause
-        draft.do(ev.Finish(ending.outcome, cause, ending.reason))
+        _finish(draft, ending)
+
+
+def _finish(draft: DecisionDraft, ending: Ending) -> None:
+    """Announce the end of the job, and the training that follows it."""
+    state, outcome, reason = draft.state, ending.outcome, ending.reason
+    following = state.next_training
+    is_later = following is not None and following.number > state.config.training.number
+    if is_later and state.drain is not None and outcome is Outcome.DONE:
+        outcome, reason = Outcome.DRAINED, f"{state.drain.reason} between two trainings"
+    if state.drain is not None or (is_later and outcome is not Outcome.DONE):
+        following = None
+    draft.set_ending(outcome=outcome, reason=reason, finished=True)
+    cause = None if outcome in (Outcome.DONE, Outcome.NOT_SAVED) else state.root_cause
+    draft.do(ev.Finish(outcome, cause, reason, following))

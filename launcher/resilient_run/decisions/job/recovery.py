@@ -50,7 +50,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
-from resilient_run.decisions import updates
+from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, progress
 from resilient_run.decisions.faults.policy import (
@@ -233,6 +233,8 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             draft.do(action)
         case Wait():
             _begin_wait(draft, action)
+        case Plan() if asked := sequel.asked_in(draft.state, action):
+            sequel.go_back(draft, asked)
         case Plan():
             if not inspection.begin_with_newcomers(draft, action):
                 _publish(draft, _with_racks(draft.state, action))

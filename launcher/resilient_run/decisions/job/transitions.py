@@ -104,7 +104,7 @@ def _start_if_due(draft: DecisionDraft) -> None:
 
     It starts at once when the maximum number of nodes has joined. When only the minimum has joined,
     it waits for further nodes until the last call is over. A later scale-up would interrupt every
-    rank.
+    rank. A later training of the script waits in the same way for the nodes of the one before.
     """
     _note_asked_ranks(draft, draft.state.nodes.values())
     if draft.state.waits_for(WaitKind.LAST_CALL) and draft.expired:
@@ -116,7 +116,7 @@ def _start_if_due(draft: DecisionDraft) -> None:
             recovery.carry_out(draft, waits.for_nodes(state, draft.now_s, shortage))
         else:
             draft.set(wait=None)  # all nodes have left during the last call
-    elif len(usable_nodes(state)) < config.max_nodes and not state.last_call_over:
+    elif _expects_nodes(state) and not state.last_call_over:
         if not state.waits_for(WaitKind.LAST_CALL):
             draft.wait(WaitKind.LAST_CALL, "further nodes before the start", config.last_call_s)
     elif (store := state.stores.get(state.num_restarts)) is None:
@@ -125,6 +125,12 @@ def _start_if_due(draft: DecisionDraft) -> None:
         while _too_few_to_start(draft.state):
             machines.readmit(draft, records.needed(draft.state), records.NEEDED, is_needed=True)
         _form(draft, store)
+
+
+def _expects_nodes(state: JobState) -> bool:
+    if former := state.config.training.nodes:
+        return not state.nodes.keys() >= set(former)
+    return len(usable_nodes(state)) < state.config.max_nodes
 
 
 def _too_few_to_start(state: JobState) -> str:
@@ -145,10 +151,15 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
 
 
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
-    """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots."""
+    """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots.
+
+    The nodes of the training before come first, so that their processes keep their ranks.
+    """
+    former = {node: index for index, node in enumerate(draft.state.config.training.nodes)}
+    order = sorted(usable_nodes(draft.state), key=lambda its: (former.get(its, len(former)), its))
     damaged = {slot.node for slot in draft.state.excluded} | {draft.state.avoided_node}
-    best = sorted(usable_nodes(draft.state), key=lambda node: (node in damaged, node))
-    nodes = sorted(best[: draft.state.config.max_nodes])
+    best = set(sorted(order, key=damaged.__contains__)[: draft.state.config.max_nodes])
+    nodes = [node for node in order if node in best]
     _note_asked_ranks(draft, (draft.state.nodes[node] for node in nodes))
     slots = [slot for node in nodes for slot in slots_of(draft.state, node)]
     first = draft.state.next_number

@@ -354,7 +354,7 @@ class Transactions:
                 also = [etcd.Delete(self._keys.order(record.term, record.replaces))]
             elif isinstance(record, Closed):
                 also = [etcd.Delete(self._keys.leader)]  # this ends the wait of all campaigns
-                if self._remember_s and record.outcome is Outcome.DONE:
+                if self._remember_s and record.outcome is Outcome.DONE and not record.next_training:
                     kept = self._client.grant(self._remember_s, timeout_s=left_s(deadline_s))
                     also.append(etcd.Put(self._keys.done, b"", kept))
             unchanged = etcd.modified_at(key, before.mod_revision if before is not None else 0)

@@ -89,16 +89,6 @@ def test_a_trainer_has_the_bits_of_torchrun_after_kills(launch, tmp_path, exampl
 
 
 @with_frameworks
-def test_a_second_trainer_is_refused_when_the_first_one_is_on_disk(launch, tmp_path):
-    second = "\n    Trainer(trainer.model, TrainingArguments('x'), None, Repetitions(0, 9)).train()"
-    script = unconverted("hf_trainer", tmp_path / "train.py", second)
-    script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))
-    run = launch("--adapt", "--checkpoint-dir=state", script=script, num_ranks=2).wait()
-    assert run.code == 2 and "a second trainer begins" in run.stderr, run.text()
-    assert list(tmp_path.glob("state/step-*3"))
-
-
-@with_frameworks
 def test_a_job_names_the_settings_that_only_accelerate_launch_reads(launch, tmp_path):
     script = unconverted("hf_trainer", tmp_path / "train.py")
     script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))

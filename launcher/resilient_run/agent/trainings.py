@@ -1,0 +1,130 @@
+"""Runs one job after the other, one for each training of the script.
+
+Each job has its own rendezvous, memory, checkpoints, journal and report. Only the `Inheritance`
+passes from one to the next. The leader decides which job follows (decisions/sequel.py).
+
+The file `CURRENT` in the checkpoint directory has the number of the training that runs. So a new
+start, and a node that joins late, begin with this one.
+"""
+
+from __future__ import annotations
+
+import copy
+import gc
+import hashlib
+import os
+import signal
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from msgspec import structs
+
+from resilient.protocol.model import Training
+from resilient.protocol.startup import place_of_training
+from resilient.stderr import write
+from resilient_run import slurm
+from resilient_run.agent.loop import Agent
+from resilient_run.options import Options
+from resilient_run.workers.inheritance import Inheritance
+from resilient_run.workers.injected_faults import InjectedFaults
+from resilient_run.workers.process import ZygoteChannel
+
+CURRENT = ".current-training"
+
+
+def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
+    """Return the agent of the last job, and its exit code.
+
+    Raises:
+        ConfigError: a job cannot begin.
+    """
+    inherited = Inheritance(zygote, InjectedFaults(options.injections))
+    training = Training(_read_number(options, CURRENT) or 1)
+    changed = _training_to_change(options, training.number)
+    if training.number > 1:
+        write(f"resilient-run: training {training.number} continues; those before it have finished")
+    while True:
+        agent = Agent(_options_of(training, options, changed, inherited.is_first), inherited)
+        code = agent.run()
+        if agent.next_training is None:
+            return agent, code
+        for signum in options.signals:
+            if signal.getsignal(signum) is not signal.SIG_IGN:
+                signal.signal(signum, lambda signum, _: inherited.signals.append(signum))
+        for signum in signal.SIGUSR1, signal.SIGUSR2:
+            signal.signal(signum, lambda *_: None)
+        slurm.tell_next_job()
+        training, inherited.is_first = agent.next_training, False
+        _write_number(options, CURRENT, training.number)
+        write(f"resilient-run: training {training.number} of the script begins")
+        del agent
+        gc.collect()  # this frees the memory of the last job
+
+
+def _options_of(training: Training, options: Options, changed: int, is_first: bool) -> Options:
+    """Return the options for the job of a training.
+
+    Args:
+        changed: see `_training_to_change`.
+        is_first: this agent has run no other job.
+    """
+    number, rendezvous, scratch = training.number, options.rendezvous, options.launch.scratch
+    config = structs.replace(options.config, training=training)
+    if number > 1:
+        # A spare would run the code between the trainings again, and repeat what it writes.
+        config = structs.replace(config, num_spares=0)
+        rendezvous = replace(rendezvous, spec={**rendezvous.spec, "the training": str(number)})
+        if rendezvous.backend == "etcd3":  # nobody serves it, so a late node could open an old one
+            rendezvous = replace(rendezvous, run_id=f"{rendezvous.run_id}-training-{number}")
+    if not is_first:  # the node that serves the rendezvous may still upload its last checkpoint
+        timeout_s = max(rendezvous.connect_timeout_s, config.last_write_timeout_s)
+        rendezvous = replace(rendezvous, connect_timeout_s=timeout_s)
+    has_sequel = os.path.isdir(place_of_training(options.checkpoint_dir, number + 1))
+    if number != changed or has_sequel:
+        options = replace(options, resume_from=0, roll_back=0, skip_steps=())
+        config = structs.replace(config, skipped_steps=())
+    results = options.checkpoint_dir or (scratch and os.path.join(scratch, "results"))
+    return replace(
+        options,
+        config=config,
+        rendezvous=rendezvous,
+        logs=copy.copy(options.logs),  # it remembers the directory of its run
+        master_port=options.master_port if is_first else 0,
+        checkpoint_dir=place_of_training(options.checkpoint_dir, number),
+        checkpoint_copy_to=place_of_training(options.checkpoint_copy_to, number),
+        has_sequel=has_sequel,
+        results_directory=results and os.path.abspath(results),
+    )
+
+
+def _training_to_change(options: Options, current: int) -> int:
+    """Return the training whose steps `--resume-from`, `--roll-back` and `--skip-steps` mean.
+
+    It is the one that was current when they were first given, because a scheduler repeats them.
+    """
+    steps = options.resume_from, options.roll_back, options.skip_steps or ()
+    if not any(steps):
+        return current
+    name = f".training-of-{hashlib.sha256(repr(steps).encode()).hexdigest()[:16]}"
+    number = _read_number(options, name) or current
+    _write_number(options, name, number)
+    return number
+
+
+def _read_number(options: Options, name: str) -> int:
+    """Return the number in this file of the checkpoint directory, or 0."""
+    with suppress(OSError, ValueError):
+        if options.checkpoint_dir:
+            return max(int(Path(options.checkpoint_dir, name).read_text()), 0)
+    return 0
+
+
+def _write_number(options: Options, name: str, number: int) -> None:
+    """Write the number, unless another node has. Without it, a new start only takes longer."""
+    if options.checkpoint_dir and _read_number(options, name) != number:
+        unfinished = Path(options.checkpoint_dir, f"{name}.{os.urandom(4).hex()}")
+        with suppress(OSError):
+            os.makedirs(options.checkpoint_dir, exist_ok=True)
+            unfinished.write_text(f"{number}\n")
+            unfinished.replace(unfinished.with_name(name))

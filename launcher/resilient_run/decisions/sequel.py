@@ -1,0 +1,57 @@
+"""Decides which job follows this one, if the script has several trainings.
+
+Each training is a job; see resilient/process/trainings.py. There are two ways to another one:
+
+* **Forward.** This training has finished, and the ranks call a train function again. Their
+  processes count as ended for this job, and belong to the next one.
+* **Back.** A new process lacks the result of an earlier training, so it is *behind*. It can get a
+  rank only if all ranks compute this result again. So the job writes its newest step to disk, and
+  the script starts again with the job of that training, which has no step left to make.
+"""
+
+from __future__ import annotations
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Outcome, Phase, Plan, Training
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.job.ending import end
+from resilient_run.decisions.job.orders import abort
+from resilient_run.decisions.state import JobState
+
+
+def handle_request(draft: DecisionDraft, event: ev.TrainingAsked) -> None:
+    state, plan = draft.state, draft.state.plan
+    if state.worker(event.worker) is None:
+        return
+    has_rank = draft.member(event.worker) is not None
+    if event.number < state.config.training.number:
+        draft.set(behind={**state.behind, event.worker: event})
+        if has_rank and state.phase is Phase.RESTORING:
+            abort(draft, f"a new process lacks the result of training {event.number}")
+    elif has_rank and state.phase is Phase.CLOSED and plan is not None:
+        draft.drop([event.worker])
+        if state.next_training is None:
+            num_returns = 0 if state.has_trained else state.config.training.num_returns
+            draft.set(next_training=Training(event.number, tuple(plan.nodes), num_returns))
+            draft.why(f"the script goes on with training {event.number}")
+
+
+def asked_in(state: JobState, plan: Plan) -> ev.TrainingAsked | None:
+    """Return the request of the member of this plan that is furthest behind, if one is."""
+    asked = (its for worker, its in state.behind.items() if plan.rank_of(worker) is not None)
+    return min(asked, key=lambda its: its.number, default=None)
+
+
+def go_back(draft: DecisionDraft, asked: ev.TrainingAsked) -> None:
+    """End the job, and let the script start again unless this would lose or repeat its work."""
+    state, config = draft.state, draft.state.config
+    reason = f"a new process lacks the result of training {asked.number}, because {asked.why}"
+    num_returns = 0 if state.has_trained else config.training.num_returns + 1
+    if not config.persists:
+        end(draft, Outcome.UNRECOVERABLE, f"{reason}. --checkpoint-dir would have saved the job")
+    elif num_returns > config.max_generations_without_progress:
+        times = f"{num_returns - 1} new starts of the script have brought no step"
+        end(draft, Outcome.UNRECOVERABLE, f"{reason}, and {times}")
+    else:
+        draft.set(next_training=Training(asked.number, num_returns=num_returns))
+        end(draft, Outcome.DRAINED, reason)

@@ -1,0 +1,36 @@
+"""What a node keeps from the job of one training to the next; see agent/trainings.py."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+from resilient.code.shelf import Shelf
+from resilient_run.workers.injected_faults import InjectedFaults
+from resilient_run.workers.process import WorkerProcess, ZygoteChannel
+
+
+@dataclass
+class Inheritance:
+    """Everything else belongs to one job, and each job creates it again.
+
+    Attributes:
+        is_first: no job of this agent has ended yet.
+        is_warm: the zygote has told an earlier job that it can fork workers.
+        processes: the workers that wait for the next training.
+        shelf, code: the code versions, and the digest of the one that has run last.
+        signals: those that have come while no job ran.
+        files: closes the logs. A worker writes to those of the job that has started it.
+        stores: closes the store of the process groups that the workers keep.
+    """
+
+    zygote: ZygoteChannel
+    injected: InjectedFaults
+    is_first: bool = True
+    is_warm: bool = False
+    processes: list[WorkerProcess] = field(default_factory=list)
+    shelf: Shelf | None = None
+    code: str = ""
+    signals: list[int] = field(default_factory=list)
+    files: ExitStack = field(default_factory=ExitStack)
+    stores: ExitStack = field(default_factory=ExitStack)

@@ -1,0 +1,222 @@
+"""Lets a script run several trainings, one after another.
+
+Each call of a train function is a *training*, and each training is a job of its own. The ranks pass
+from one job to the next in their processes, so a script without a fault runs as under torchrun.
+
+A process that starts later runs the script from its first line, and must get past the finished
+trainings. So each rank leaves a *result file* when it goes on. It has the return value, the random
+number generators, and the switches that the call has changed. The call then only takes these over.
+
+**A result file is written only if it holds all that the call has left behind.** A model is no plain
+value, and a change to an object of the script cannot be repeated. A process without the file is
+*behind*, and the whole script starts again; see resilient_run/decisions/sequel.py.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import reprlib
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import torch
+
+from resilient.devices import groups
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.process import preamble
+from resilient.protocol import startup
+from resilient.setup import switches
+from resilient.setup.first_values import FirstValues
+from resilient.setup.holders import MISSING
+from resilient.state import encoding
+from resilient.state.small_state.rng import Generators, RandomState
+from resilient.stderr import say
+
+MAX_BYTES = 16 << 20
+"""The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
+
+IN_TRAINER = "this result is the state of its trainer"
+"""The reason for which a job with --adapt has no result files."""
+
+_SETTINGS = ("ACCELERATE_", "CUBLAS_", "FSDP_", "KMP_", "PL_", "PYTHONHASH", "TOKENIZERS_", "TORCH")
+"""The prefixes of the environment variables that a result file may have. Others may be secrets."""
+
+
+class _ResultFile(msgspec.Struct, frozen=True):
+    """The end of one training on one rank.
+
+    Attributes:
+        call: the name of the train function with its plain arguments.
+        lack: why this file cannot stand for the training. The other fields are empty then.
+        value: the return value as a node, whose tensors are in `tensors`.
+        switched: the new values of the switches as a node; see `FirstValues.left_behind`.
+    """
+
+    call: str
+    world_size: int
+    lack: str = ""
+    value: Any = None
+    tensors: dict[str, Any] = {}
+    switched: Any = None
+    generators: Generators = Generators()
+
+
+class Behind(NamedTuple):
+    """This process lacks the result of the training with this number, for this reason."""
+
+    number: int
+    why: str
+
+
+class Trainings:
+    """The trainings that this process has passed.
+
+    Attributes:
+        num_passed: their number.
+    """
+
+    def __init__(self) -> None:
+        self.num_passed = 0
+        self._last: _ResultFile | None = None
+        self._has_named_lack = False
+
+    @property
+    def is_at_finished(self) -> bool:
+        """Whether the next call of a train function belongs to an earlier job than this one."""
+        return self.num_passed + 1 < startup.read_settings().training
+
+    # ------------------------------------------------------------ in a rank that has trained
+
+    def end(self, call: str, value: Any, first_values: FirstValues | None) -> None:
+        """Note the result of the training that has just returned, before the script changes it."""
+        self.num_passed += 1
+        empty = _ResultFile(call, int(os.environ.get("WORLD_SIZE", "1")))
+        try:
+            self._last = _with_result(empty, value, first_values)
+        except Exception as error:  # an odd value must not end a script that has trained
+            self._last = msgspec.structs.replace(empty, lack=str(error))
+
+    def write_result(self) -> None:
+        """Write the file of the last training, because another one follows."""
+        result, self._last = self._last, None
+        rank = preamble.read_rank("the script has trained")
+        assert result is not None
+        try:
+            path = _path_of(self.num_passed, rank)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            unfinished = path.with_suffix(".unfinished")
+            unfinished.write_bytes(encoding.encode(result))
+            unfinished.replace(path)
+        except OSError as error:
+            result = msgspec.structs.replace(result, lack=f"it cannot be written ({error})")
+        if rank == 0 and result.lack and not self._has_named_lack:
+            self._has_named_lack = True
+            self._name_lack(result.lack)
+
+    def _name_lack(self, lack: str) -> None:
+        settings = startup.read_settings()
+        line = f"a new process cannot get the result of training {self.num_passed}, because {lack}"
+        if settings.checkpoints is None:
+            say(f"{line}. So the loss of a process ends the job from now on: add --checkpoint-dir")
+        elif not settings.adapts and not settings.checkpoints.has_sequel:
+            say(
+                f"{line}. So each new process makes all ranks start the script again. To avoid "
+                "this delay, let a training hand on only files and a return value of plain values"
+            )
+
+    # ------------------------------------------------------------ in a process that starts later
+
+    def take_result(self, call: str) -> Any:
+        """Return the value of a finished training, or `Behind`. Set all else as it has left it."""
+        number = self.num_passed + 1
+        rank = preamble.read_rank(f"the script calls training {number}")
+        try:
+            result = _read(number, rank)
+        except (OSError, CheckpointCorrupt) as error:
+            return Behind(number, f"its file cannot be read ({error})")
+        if result.lack:
+            return Behind(number, result.lack)
+        if rank == 0 and call != result.call:
+            say(f"training {number} has finished as {result.call}, so {call} gets this result")
+        device = groups.pick_device(int(os.environ["LOCAL_RANK"]))
+        encoding.note_device(device)
+
+        @functools.cache  # one tensor may have several places
+        def get(key: str, kind: str) -> torch.Tensor:
+            tensor = encoding.tensor_of_node(result.tensors[key])
+            return tensor if kind == "cpu" else tensor.to(device)
+
+        switched = encoding.unpack(result.switched, get)
+        for holder in switches.of_process():
+            for name, value in switched.get(holder.path, {}).items():
+                assert holder.write is not None
+                holder.write(name, MISSING if value is None else value)
+        RandomState().write(result.generators)
+        self.num_passed = number
+        return encoding.unpack(result.value, get)
+
+
+def describe_call(name: str, arguments: Mapping[str, Any]) -> str:
+    """Return a call with those of its arguments that are numbers or strings."""
+    plain = {key: its for key, its in arguments.items() if type(its) in (bool, int, float, str)}
+    return f"{name}({', '.join(f'{key}={reprlib.repr(its)}' for key, its in plain.items())})"
+
+
+def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | None) -> _ResultFile:
+    """Raise ConfigError with the reason if a file cannot hold all that the training has left."""
+    if first_values is None:
+        is_program = startup.read_settings().adapts
+        raise ConfigError(IN_TRAINER if is_program else "--new-processes hides what it has changed")
+    switched, path = first_values.left_behind()
+    unknown = (its for its in switched.get("os.environ", ()) if not its.startswith(_SETTINGS))
+    if path := path or next((f"the variable {its}" for its in unknown), ""):
+        raise ConfigError(f"it has changed {path}")
+    tensors: dict[str, torch.Tensor] = {}
+
+    def put(path: str, tensor: torch.Tensor) -> str:
+        if type(tensor) is not torch.Tensor:
+            raise ConfigError(f"it has returned a {type(tensor).__name__}")
+        tensors[str(id(tensor))] = tensor
+        return str(id(tensor))
+
+    def packed(value: Any, path: str) -> encoding.Node:
+        try:
+            return encoding.pack(value, path, put)
+        except ConfigError as error:  # its advice is about protected objects
+            raise ConfigError(str(error).partition(":")[0]) from None
+
+    for path, values in switched.items():
+        values.update({name: None for name, its in values.items() if its is MISSING})
+        packed(values.get(""), path)
+    node = packed(value, "its result")
+    if sum(its.nbytes for its in tensors.values()) + len(encoding.encode(node)) > MAX_BYTES:
+        raise ConfigError(f"its return value has more than {MAX_BYTES >> 20} MiB")
+    return msgspec.structs.replace(
+        empty,
+        value=node,
+        tensors={key: encoding.node_of_tensor(its) for key, its in tensors.items()},
+        switched=packed(switched, ""),
+        generators=RandomState().read(),
+    )
+
+
+def _path_of(number: int, rank: int) -> Path:
+    if not (directory := startup.read_settings().results_directory):
+        raise OSError("the job has no temporary directory")
+    return Path(startup.place_of_training(directory, number), "results", f"rank-{rank}")
+
+
+def _read(number: int, rank: int) -> _ResultFile:
+    """Return the file of a rank. A rank that the training did not have gets that of its last."""
+
+    def read(rank: int) -> _ResultFile:
+        found: _ResultFile = encoding.decode(_path_of(number, rank).read_bytes(), _ResultFile)
+        return found
+
+    with suppress(FileNotFoundError):
+        return read(rank)
+    return read(min(rank, read(0).world_size - 1))

@@ -1,0 +1,193 @@
+"""A script with several trainings has the results of plain torch, and trains no step twice."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.components.rendezvous.etcd.etcd_server import free_port
+from tests.jobs.launcher.harness import descendants_of
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
+from tests.jobs.recovery.harness import Run
+from tests.support.torchrun import torchrun
+from tests.support.waiting import wait_until
+
+SCRIPT = Path(__file__).with_name("trainings_script.py")
+TRAINERS = Path(__file__).with_name("trainers_script.py")
+KILLS = "--inject=kill:rank=1,step=3,training=2", "--inject=kill:rank=0,step=5,training=3"
+
+
+def lines_of(out: Path, name: str) -> list[list[str]]:
+    return [path.read_text().splitlines() for path in sorted(out.glob(f"{name}-*.txt"))]
+
+
+def processes_of(out: Path) -> list[set[str]]:
+    return [{line.split()[1] for line in lines} for lines in lines_of(out, "pids")]
+
+
+@pytest.fixture
+def assert_like_torchrun(references) -> Callable[..., None]:
+    def check(run: Run, *arguments: str, script: Path = SCRIPT, max_repeats: int = 0) -> None:
+        plain = ("--plain",) if script == SCRIPT else ()
+        right = references(
+            (script, arguments), lambda out: torchrun(script, "--out", out, *plain, *arguments)
+        )
+        assert run.code == 0 and not run.missed, run.text()
+        assert lines_of(run.out, "results") == lines_of(right, "results") != [], run.text()
+        for made, needed in zip(lines_of(run.out, "steps"), lines_of(right, "steps"), strict=True):
+            repeated = Counter(made) - Counter(needed)
+            assert set(made) == set(needed) and repeated.total() <= max_repeats, run.text()
+
+    return check
+
+
+def test_a_recovery_in_a_later_training_keeps_the_survivors(launch, assert_like_torchrun):
+    run = launch(*KILLS, script=SCRIPT, num_ranks=2).wait()
+    assert_like_torchrun(run, max_repeats=2)  # a survivor may have begun the step of a kill
+    assert [plan.resume_point.step for plan in run.plans()] == [0, 0, 3, 0, 5]
+    assert [len(its) for its in processes_of(run.out)] == [2, 2]
+    assert all(line.endswith("True") for its in lines_of(run.out, "pids") for line in its)
+    assert "resilient: " not in run.stderr, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "arguments", [("--sharded",), ("--hands-on=model",), ("--sharded", "--hands-on=global")]
+)
+def test_any_result_reaches_a_new_process(launch, assert_like_torchrun, arguments):
+    options = "--checkpoint-dir=state", "--arena=yes", *KILLS
+    run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
+    assert_like_torchrun(run, *arguments, max_repeats=2)
+    starts_again = any(its.startswith("--hands-on") for its in arguments)
+    assert run.stderr.count("So the script starts again") == 2 * starts_again, run.text()
+    assert "no step was left" not in run.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hands_on", ["values", "model"])
+def test_a_new_start_continues_with_the_training_that_was_stopped(
+    launch, tmp_path, assert_like_torchrun, hands_on
+):
+    out, handed = tmp_path / "out", f"--hands-on={hands_on}"
+    keywords = {"script": SCRIPT, "arguments": (handed, f"--out={out}"), "num_ranks": 2}
+    for place, code in ("1:end", 143), ("2:4", 75):
+        gated = keywords | {"arguments": (*keywords["arguments"], f"--gate={place}")}
+        job = launch("--checkpoint-dir=state", **gated)
+        job.wait_until(lambda: sum(place in its for its in lines_of(out, "gate")) == 2, place)  # noqa: B023
+        job.signal(signal.SIGTERM)
+        if code == 75:
+            job.wait_until(lambda: "signal" in job.output() or "SIGTERM" in job.output(), "stops")  # noqa: B023
+            (out / "go").touch()
+        assert job.wait().code == code, job.output()
+    run = launch("--checkpoint-dir=state", **keywords).wait()
+    run.out = out
+    assert_like_torchrun(run, handed, max_repeats=1)
+    assert len(list(tmp_path.glob("state/**/step-00000008"))) == 3
+
+
+@pytest.mark.slow
+def test_a_result_that_cannot_be_given_is_named_before_the_fault(launch):
+    run = launch(*KILLS, script=SCRIPT, arguments=("--hands-on=global",), num_ranks=2).wait()
+    warning = run.stderr.index("of training 1, because it has changed teacher")
+    assert run.code == 70 and warning < run.stderr.index("rank 1 died"), run.text()
+    assert not lines_of(run.out, "results")
+
+
+@pytest.mark.slow
+def test_a_script_that_starts_again_without_progress_ends(launch):
+    options = "--checkpoint-dir=state", "--inject=kill:rank=1,step=3,training=2,times=inf"
+    options += ("--inject=kill:rank=1,training=2,at=restoring,step=3,times=inf",)
+    run = launch(*options, script=SCRIPT, arguments=("--hands-on=model",), num_ranks=2).wait()
+    assert run.code == 70 and "new starts of the script have brought no step" in run.stderr
+
+
+@pytest.mark.slow
+def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
+    script = launcher.script(
+        "import os, threading, torch, resilient\n"
+        "from torch.distributed.fsdp import fully_shard\n"
+        "@resilient.train\n"
+        "def main(job):\n"
+        "    model = fully_shard(torch.nn.Linear(256, 256))\n"
+        "    optimizer = torch.optim.AdamW(model.parameters())\n"
+        "    job.protect(model=model, optimizer=optimizer)\n"
+        "    for step in range(job.step, 6):\n"
+        "        model(torch.ones(256)).sum().backward()\n"
+        "        optimizer.step()\n"
+        "        job.commit()\n"
+        "    agent = resilient.protocol.startup.read_settings().memory_path.split('/')[2]\n"
+        "    files = [len(os.listdir(f'/proc/{its}/fd')) for its in ('self', agent)]\n"
+        "    return *files, threading.active_count()\n"
+        "counts = [main() for _ in range(16)]\n"
+        "early, late = (map(min, zip(*its)) for its in (counts[2:5], counts[-3:]))\n"
+        "assert all(new < old + 8 for old, new in zip(early, late)), counts\n"
+    )
+    run = launch("--memory-checkpoint-every=2", script=script, num_ranks=2).wait()
+    assert run.code == 0, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("backend", "hands_on"), [("c10d", "values"), ("etcd3", "values"), ("etcd3", "model")]
+)
+def test_a_lost_node_is_replaced_in_a_later_training(
+    request, launcher, tmp_path, assert_like_torchrun, backend, hands_on
+):
+    """With etcd, a standby node waits from the start. Otherwise a new node comes after the loss."""
+    out, handed = tmp_path / "out", f"--hands-on={hands_on}"
+    has_etcd, port = backend == "etcd3", free_port()
+    endpoint = request.getfixturevalue("etcd").endpoints[0] if has_etcd else f"127.0.0.1:{port}"
+    if 0 < torch.cuda.device_count() < 3:
+        pytest.skip("needs three GPUs")
+    agents = []
+
+    def seen() -> str:
+        return "\n---\n".join(agent.stderr for agent in agents)
+
+    def start() -> None:
+        is_host = "" if has_etcd else f",is_host={int(not agents)}"
+        agents.append(
+            launcher(
+                "--nnodes=2", "--nproc-per-node=1", f"--rdzv-backend={backend}", "--rdzv-id=some",
+                f"--rdzv-endpoint={endpoint}", f"--rdzv-conf=lease=4{is_host}",
+                f"--checkpoint-dir={tmp_path / 'state'}", SCRIPT, "--out", out, handed,
+                "--gate=2:4",
+                env={"CUDA_VISIBLE_DEVICES": str(len(agents))} if torch.cuda.device_count() else {},
+            )
+        )  # fmt: skip
+
+    start()
+    start()
+    wait_until(lambda: len(lines_of(out, "gate")) == 2, "both ranks in training 2", seen)
+    if has_etcd:
+        start()
+        wait_until(lambda: "this node waits until it gets ranks" in agents[2].stderr, "waits", seen)
+    for pid in (agents[1].pid, *descendants_of(agents[1].pid)):
+        with suppress(ProcessLookupError):  # it has died with its parent
+            os.kill(pid, signal.SIGKILL)
+    if not has_etcd:
+        start()
+    (out / "go").touch()
+    assert_like_torchrun(Run.of_agents(agents[::2], out), handed, max_repeats=1)
+    assert hands_on == "model" or sorted(map(len, processes_of(out))) == [1, 2], seen()
+
+
+@pytest.mark.parametrize(
+    "framework",
+    [pytest.param(its, marks=NEEDS_FRAMEWORKS) for its in ("transformers", "lightning")],
+)
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_each_trainer_of_a_program_is_a_training(launch, assert_like_torchrun, framework):
+    keywords = {"script": TRAINERS, "arguments": (framework,), "num_ranks": 2}
+    run = launch("--adapt", "--checkpoint-dir=state", KILLS[1], **keywords).wait(300)
+    assert_like_torchrun(run, framework, script=TRAINERS, max_repeats=1)
+    assert [len(its) for its in processes_of(run.out)] == [2, 2]
+    assert "resilient: " not in run.stderr, run.text()
