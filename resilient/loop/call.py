@@ -103,6 +103,8 @@ class TrainCall:
         self.fills = Fills(
             context.fill_record, puts_off=point.step > 0 and not point.may_lack_objects
         )
+        if context.has_sequel and point.step:
+            self.steps.before_commit.append(_refuse_further_step)
         self.first_values: FirstValues | None = None
         self.loop_changes: LoopChanges | None = None
         self.handled_names: set[str] = set()
@@ -726,8 +728,7 @@ class TrainCall:
         self._name_changes()
         point, is_first = self.generation_context.resume_point, self.generation_context.rank == 0
         is_idle = point.is_start and self.steps.is_protected and not self.steps.has_committed
-        checkpoints = self.context.checkpoints
-        if is_idle and is_first and not (checkpoints and checkpoints.has_sequel):
+        if is_idle and is_first and not self.context.has_sequel:
             say(
                 f"no step was left to make after the checkpoint of step {point.step}. To train "
                 "further, give the script more epochs or steps. To begin a new training, choose "
@@ -812,6 +813,14 @@ class _StopPoll:
         if has_notice:
             self._num_usual = 0
         return bool(has_notice)
+
+
+def _refuse_further_step() -> None:
+    raise ConfigError(
+        "this training has finished before, and a later one has used its result, but now it makes "
+        "a further step. Keep its number of steps, and test a condition for an early stop at the "
+        "top of the loop, from protected state"
+    )
 
 
 def _generators_of_loaders(objects: dict[str, Any]) -> dict[str, torch.Generator]:

@@ -160,6 +160,11 @@ class ProcessContext:
         has_choice = parallel.min_world_size > 1 or len(parallel.tensor + parallel.pipeline) > 2
         return bool(self.resizing_option) or (has_choice and not isinstance(self.client, NoAgent))
 
+    @property
+    def has_sequel(self) -> bool:
+        """Whether this training has finished in an earlier job, and runs only for its result."""
+        return self.checkpoints is not None and self.checkpoints.has_sequel
+
     def check(self, generation: int) -> None:
         """Raise Interrupted if the agent has aborted this generation."""
         if self.client.is_aborted(generation):

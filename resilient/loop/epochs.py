@@ -258,7 +258,7 @@ class Epochs(Replicated):
         The restored state has the changes of the code after the loop. So this code runs again only
         if the script needs a return value.
         """
-        results = [[int(self._context.has_result)]]
+        results = [[int(self._context.has_result or self._context.has_sequel)]]
         if self._generation_context.has_peers:
             results = gather_words(results[0], None)
         if [1] not in results:
@@ -462,7 +462,7 @@ class Epochs(Replicated):
         self.num_ended = state["num_ended"]
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
-        self.has_returned = state["has_returned"] and is_same_job
+        self.has_returned = (state["has_returned"] and is_same_job) or self._context.has_sequel
         self._restored_loop, self._lines = state["loop"], state["lines"]
         if self._loop < self._restored_loop:
             self._total, self._total_steps = state["total"], state["total_steps"]

@@ -29,6 +29,8 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool 
         what = "exact=True" if call.context.exact else "parallel="
         raise ConfigError(f"job.adapt() does not support {what}")
     call.steps.sections.are_repeated = True
+    if call.loop_changes is not None:
+        call.loop_changes.leave_out(trainer)
     adapters.of_trainer(trainer).adapt(FrameworkLoop(call, objects, rebuild), trainer)
 
 

@@ -405,9 +405,9 @@ def _wait_for_next_job(process: _Process) -> None:
     _trainings.write_result()
     client.send(ev.TrainingAsked(wire.SELF, _trainings.num_passed + 1))
     order, _ = client.next_order()
-    while isinstance(order, wire.Import):
+    while isinstance(order, wire.Import | wire.ReturnFromMain):  # a new leader repeats the end
         order, _ = client.next_order()
-    if not isinstance(order, wire.NextTraining):  # a new leader repeats the end of the last job
+    if not isinstance(order, wire.NextTraining):
         _end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 1)
     client.stop()
     client.forget_generations()

@@ -17,12 +17,14 @@ from __future__ import annotations
 import functools
 import os
 import reprlib
+from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+import numpy
 import torch
 
 from resilient.devices import groups
@@ -38,6 +40,8 @@ from resilient.stderr import say
 
 MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
+
+_ITEM_BYTES = 16
 
 IN_TRAINER = "this result is the state of its trainer"
 """The reason for which a job with --adapt has no result files."""
@@ -141,7 +145,10 @@ class Trainings:
         if result.lack:
             return Behind(number, result.lack)
         if rank == 0 and call != result.call:
-            say(f"training {number} has finished as {result.call}, so {call} gets this result")
+            say(
+                f"{call} does not train, and gets the result of {result.call}, which has finished "
+                f"as training {number}. If that is wrong, choose another --checkpoint-dir"
+            )
         device = groups.pick_device(int(os.environ["LOCAL_RANK"]))
         encoding.note_device(device)
 
@@ -171,6 +178,8 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
     if first_values is None:
         is_program = startup.read_settings().adapts
         raise ConfigError(IN_TRAINER if is_program else "--new-processes hides what it has changed")
+    if _is_large(value):
+        raise ConfigError(f"its result has more than {MAX_BYTES >> 20} MiB")
     switched, path = first_values.left_behind()
     unknown = (its for its in switched.get("os.environ", ()) if not its.startswith(_SETTINGS))
     if path := path or next((f"the variable {its}" for its in unknown), ""):
@@ -193,8 +202,6 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
         values.update({name: None for name, its in values.items() if its is MISSING})
         packed(values.get(""), path)
     node = packed(value, "its result")
-    if sum(its.nbytes for its in tensors.values()) + len(encoding.encode(node)) > MAX_BYTES:
-        raise ConfigError(f"its return value has more than {MAX_BYTES >> 20} MiB")
     return msgspec.structs.replace(
         empty,
         value=node,
@@ -202,6 +209,23 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
         switched=packed(switched, ""),
         generators=RandomState().read(),
     )
+
+
+def _is_large(value: Any) -> bool:
+    """Return whether a value has more than MAX_BYTES. This copies nothing, and stops early."""
+    num_bytes, parts = 0, [iter([value])]
+    while parts and num_bytes <= MAX_BYTES:
+        part = next(parts[-1], MISSING)
+        if part is MISSING:
+            parts.pop()
+        elif isinstance(part, torch.Tensor | numpy.ndarray):
+            num_bytes += part.nbytes
+        elif isinstance(part, dict | list | tuple | set | frozenset | deque):
+            parts.append(iter(part.items() if isinstance(part, dict) else part))
+            num_bytes += _ITEM_BYTES
+        else:
+            num_bytes += _ITEM_BYTES + (len(part) if isinstance(part, str | bytes) else 0)
+    return num_bytes > MAX_BYTES
 
 
 def _path_of(number: int, rank: int) -> Path:

@@ -114,7 +114,6 @@ class FirstValues:
         self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
         self._probe: list[None] | None = None  # an object that is as old as the last call
         self._stuck = ""  # the path of a value that cannot be set back
-        self._of_state: list[Holder] = []  # those of the objects that the call has protected
         self._named: set[Holder] = set()  # the collectors that have had their line
         self._import_patch = ExitStack()
         self._caller = 0, 0  # the process and the thread
@@ -150,7 +149,7 @@ class FirstValues:
         self._restore_handlers()
         for key in self._script.by_id.keys() & restored:
             holders = self._script.by_id[key]
-            self._of_state += [holder for holder in holders if holder.is_state]
+            self._script.dropped += [holder for holder in holders if holder.is_state]
             holders[:] = [holder for holder in holders if not holder.is_state]
             for holder in holders:
                 holder.is_collector = False
@@ -164,10 +163,8 @@ class FirstValues:
             The new values of the switches by their paths, and the path of any other value or "".
         """
         switched = {its.path: its.changes(its.first) for its in self._switches if its.write}
-        others = (self._libraries, *self._of_state)
-        path = self._script.first_change() or next(
-            filter(None, map(Holder.first_change, others)), ""
-        )
+        others = map(Holder.first_change, (self._libraries, *self._script.dropped))
+        path = self._script.first_change() or next(filter(None, others), "")
         return {name: values for name, values in switched.items() if values}, path
 
     def watched_ids(self) -> set[int]:

@@ -246,6 +246,7 @@ class HolderTable:
     Attributes:
         by_id: the holders of each object that was found.
         changed_in_set_up: the path of a change that `end_set_up` has found, or "".
+        dropped: the holders that `end_set_up` has removed.
     """
 
     def __init__(
@@ -259,6 +260,7 @@ class HolderTable:
     ) -> None:
         self.by_id: dict[int, list[Holder]] = {}
         self.changed_in_set_up = ""
+        self.dropped: list[Holder] = []
         self._packages, self._known = packages, known
         self._function, self._reads_weights = function, reads_weights
         self._max_cost = MAX_COST if max_cost is None else max_cost
@@ -284,6 +286,7 @@ class HolderTable:
             for holder in [holder for holder in self.by_id[key] if not holder.is_unread]:
                 self.changed_in_set_up = self.changed_in_set_up or holder.first_change()
                 self.by_id[key].remove(holder)
+                self.dropped.append(holder)
 
     def add(self, roots: Iterable[tuple[str, Any]]) -> HolderTable:
         """Search from these variables, which are pairs of a path and a value. Returns `self`."""

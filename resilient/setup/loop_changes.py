@@ -46,6 +46,11 @@ class LoopChanges:
         self._unread: set[str] = set()
         self._named: set[str] = set()
         self._handled: Collection[str] = ()
+        self._trainer_id = 0
+
+    def leave_out(self, trainer: Any) -> None:
+        """Leave the attributes of this object to its adapter."""
+        self._trainer_id = id(trainer)
 
     def begin(
         self,
@@ -68,6 +73,7 @@ class LoopChanges:
         self._restored = {
             *restored_ids({**protected, **attributes}),
             *OF_PYTHON,
+            self._trainer_id,
             *map(id, generators),
         }
         # A search finds further packages, which would give the next search other paths.

@@ -40,7 +40,8 @@ of each that is inside on these nodes (on all, if none is named).
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
     exited w1 -11 abort          it has crashed while it aborted its collectives
-    asked w0 training=2          its script has come to this training; see `config training=`
+    asked w0 training=2          its script has come to this training
+    config training=2:0:n1:n0    the number of this training, its returns, and its former nodes
     stepped w0 step=1 gb=60      its first step has left a state of this size
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
     waiting w0 w1                each has been in one wait for the learned time
@@ -107,6 +108,7 @@ from resilient.protocol.model import (
     Slot,
     StateCopy,
     Status,
+    Training,
     Update,
     Worker,
     WorkerReport,
@@ -530,6 +532,9 @@ def parse_config(words: list[str]) -> Config:
         kind = types[name]
         if kind is bool:
             values[name] = value == "yes"
+        elif kind is Training:  # NUMBER:RETURNS:NODE:NODE...
+            number, num_returns, *nodes = value.split(":")
+            values[name] = Training(int(number), tuple(nodes), int(num_returns))
         else:
             values[name] = (
                 None if value == "none" else (float if name.endswith("_s") else int)(value)

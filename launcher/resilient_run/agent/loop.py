@@ -19,6 +19,7 @@ import os
 import signal
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
@@ -57,6 +58,7 @@ from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import EXIT_CODES, exit_code
+from resilient_run.health.threads import in_thread
 from resilient_run.network import addresses, names, peers
 from resilient_run.options import Options
 from resilient_run.output.console import Console
@@ -87,6 +89,9 @@ LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"
 class Agent:
     """Runs one node of one job to its end.
 
+    Args:
+        current_training: reads the number of the training that runs. It returns 0 if it cannot.
+
     Attributes:
         has_seen_end: the whole job has ended, and not only this node.
         was_stopped: it was asked to stop.
@@ -94,7 +99,10 @@ class Agent:
         next_training: this node goes on with the job of this training; see trainings.py.
     """
 
-    def __init__(self, options: Options, inherited: Inheritance) -> None:
+    def __init__(
+        self, options: Options, inherited: Inheritance, current_training: Callable[[], int] = int
+    ) -> None:
+        self._current_training = current_training
         self.options, self.inherited = options, inherited
         self.zygote = zygote = inherited.zygote
         self.console = Console(is_program=options.adapt)
@@ -206,7 +214,9 @@ class Agent:
             its.worker: WorkerReport(its.worker, Status.STARTING, its.slot)
             for its in inherited.processes
         }
-        self.state = node.initial(options.node_config).with_inventory(workers=workers)
+        self.state = node.initial(options.node_config).with_inventory(
+            workers=workers, managed=bool(options.config.training.nodes)
+        )
         self._events: deque[nm.NodeEvent] = deque()
         self._effects: deque[nm.NodeEffect] = deque()
         self._advancing = False
@@ -259,11 +269,7 @@ class Agent:
         loop = self.loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._on_bug)
         self._done: asyncio.Future[nm.End] = loop.create_future()
-        for signum in self.options.signals:
-            if signal.getsignal(signum) is not signal.SIG_IGN:
-                loop.add_signal_handler(signum, self.feed, nm.Signalled(signum))
-        for signum in (signal.SIGUSR1, signal.SIGUSR2):
-            loop.add_signal_handler(signum, self.pool.forward, signum)
+        self._handle_signals()
         init_reaper.reap_if_first(loop, self.zygote.pid)
         await self.web.start()
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
@@ -276,8 +282,6 @@ class Agent:
         has_copies = loop.create_task(self._start_copies())
         machine = loop.create_task(self.records.read(self.options.machine))
         is_warm = self.pool.open(loop)
-        while self.inherited.signals:
-            self.feed(nm.Signalled(self.inherited.signals.pop()))
         loop.call_later(SHOW_S, self._show)
         try:
             await self._wait_for_imports(is_warm)
@@ -286,10 +290,7 @@ class Agent:
             await self._wait_for("the storage of --checkpoint-copy-to", has_copies)
             await self._wait_for("the machine file", machine)
             if not self._done.done():
-                self.reminder.begin("the address of the rendezvous")
-                await self._meet(machine.result())
-                self.pool.call_inherited()
-                self.health.start()
+                await self._join(machine.result())
             end = await self._done
             self.next_training = end.next_training
             if end.outcome is Outcome.MISCONFIGURED and self.state.lease.incarnation is None:
@@ -327,13 +328,45 @@ class Agent:
         await self.copies.finish()
         code = exit_code(end.outcome or Outcome.UNRECOVERABLE, end.cause, end.signum)
         self.was_drained = end.by_command
-        if self.next_training is not None and (
-            self.state.stop.asked or self.state.stop.signalled_s
-        ):
-            self.console.say(f"stopped before training {self.next_training.number} of the script")
-            self.next_training, self.was_stopped = None, True
-            return code or EXIT_CODES[Outcome.DRAINED]
+        return code if self.next_training is None else self._go_on_if_possible(code)
+
+    def _handle_signals(self) -> None:
+        for signum in self.options.signals:
+            if signal.getsignal(signum) is not signal.SIG_IGN:
+                self.loop.add_signal_handler(signum, self.feed, nm.Signalled(signum))
+        for signum in (signal.SIGUSR1, signal.SIGUSR2):
+            self.loop.add_signal_handler(signum, self.pool.forward, signum)
+        while self.inherited.signals:
+            self.loop.call_soon(self.feed, nm.Signalled(self.inherited.signals.pop()))
+
+    def _go_on_if_possible(self, code: int) -> int:
+        """Give up the next training if this node must end, and return its exit code."""
+        if self.state.stop.asked or self.state.stop.signalled_s:
+            self.was_stopped = True
+            why, code = "it was asked to stop", code or EXIT_CODES[Outcome.DRAINED]
+        elif self.pool.processes:
+            has_peers = self.options.rendezvous.has_peers
+            why = "a process does not end after SIGKILL"
+            code = EXIT_CODES[Outcome.NODE_LOST if has_peers else Outcome.UNRECOVERABLE]
+            self.has_seen_end = not has_peers
+        else:
+            return code
+        self.console.say(f"this node does not begin the next training, because {why}")
+        self.next_training = None
         return code
+
+    async def _join(self, machine: Machine) -> None:
+        """Join the job, unless the script has gone on to another one while this node started."""
+        number = await asyncio.wrap_future(in_thread(self._current_training))
+        if number and number != self.options.config.training.number and self.inherited.is_first:
+            reason = "this node has found an older training"
+            if not self._done.done():
+                self._done.set_result(nm.End(reason, None, next_training=Training(number)))
+        elif not self._done.done():
+            self.reminder.begin("the address of the rendezvous")
+            await self._meet(machine)
+            self.pool.call_inherited()
+            self.health.start()
 
     async def _wait_for(self, what: str, *futures: asyncio.Future[Any]) -> None:
         """Wait until one of these futures or the job is done. For `what`, see `Reminder`."""
@@ -425,8 +458,9 @@ class Agent:
     def _tell_end(self, end: nm.End, leads: bool) -> None:
         """Write the report if this node leads, or else one line if the job has not succeeded."""
         following = end.next_training
-        if following is not None and not following.nodes:
-            self.console.say(f"{end.reason}. So the script starts again")
+        if following is not None and not following.nodes and self.has_seen_end:
+            journal = f". The journal is {self.journal.path}" * leads
+            self.console.say(f"{end.reason}. So the script starts again{journal}")
         elif end.outcome is not None and leads and self.pool.plan is not None:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
             # A rank does not print the traceback of a failed collective.

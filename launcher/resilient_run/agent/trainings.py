@@ -25,6 +25,7 @@ from resilient.protocol.startup import place_of_training
 from resilient.stderr import write
 from resilient_run import slurm
 from resilient_run.agent.loop import Agent
+from resilient_run.checkpoints.upload import LAST_UPLOAD_S
 from resilient_run.options import Options
 from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.injected_faults import InjectedFaults
@@ -45,7 +46,8 @@ def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
     if training.number > 1:
         write(f"resilient-run: training {training.number} continues; those before it have finished")
     while True:
-        agent = Agent(_options_of(training, options, changed, inherited.is_first), inherited)
+        of_job = _options_of(training, options, changed, inherited.is_first)
+        agent = Agent(of_job, inherited, lambda: _read_number(options, CURRENT))
         code = agent.run()
         if agent.next_training is None:
             return agent, code
@@ -54,8 +56,12 @@ def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
                 signal.signal(signum, lambda signum, _: inherited.signals.append(signum))
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
-        slurm.tell_next_job()
+        if agent.has_seen_end:
+            slurm.tell_next_job()
         training, inherited.is_first = agent.next_training, False
+        if options.checkpoint_dir:
+            with suppress(OSError):  # the directory tells the trainings before that it has begun
+                os.makedirs(place_of_training(options.checkpoint_dir, training.number))
         _write_number(options, CURRENT, training.number)
         write(f"resilient-run: training {training.number} of the script begins")
         del agent
@@ -77,9 +83,14 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         rendezvous = replace(rendezvous, spec={**rendezvous.spec, "the training": str(number)})
         if rendezvous.backend == "etcd3":  # nobody serves it, so a late node could open an old one
             rendezvous = replace(rendezvous, run_id=f"{rendezvous.run_id}-training-{number}")
-    if not is_first:  # the node that serves the rendezvous may still upload its last checkpoint
-        timeout_s = max(rendezvous.connect_timeout_s, config.last_write_timeout_s)
+    if not is_first and options.checkpoint_copy_to:  # a node may still upload the last checkpoint
+        timeout_s = rendezvous.connect_timeout_s + LAST_UPLOAD_S
         rendezvous = replace(rendezvous, connect_timeout_s=timeout_s)
+        config = structs.replace(
+            config,
+            min_nodes_timeout_s=config.min_nodes_timeout_s + LAST_UPLOAD_S,
+            last_call_s=config.last_call_s + LAST_UPLOAD_S * bool(training.nodes),
+        )
     has_sequel = os.path.isdir(place_of_training(options.checkpoint_dir, number + 1))
     if number != changed or has_sequel:
         options = replace(options, resume_from=0, roll_back=0, skip_steps=())

@@ -84,8 +84,10 @@ def _newest_in(directory: Path) -> Path:
         raise ConfigError(
             f"{directory} has no complete checkpoint: give the --checkpoint-dir of a job"
         )
-    if (later := Path(place_of_training(str(directory), 2))).is_dir():
-        say(f"this is the first training of the script. For the next one, export {later}")
+    for later in filter(
+        Path.is_dir, (Path(place_of_training(str(directory), 2)), directory / "job-2")
+    ):
+        say(f"this is the first of several trainings. For the next one, export {later}")
     return step_dir(directory, step)
 
 

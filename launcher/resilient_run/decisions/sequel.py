@@ -32,7 +32,8 @@ def handle_request(draft: DecisionDraft, event: ev.TrainingAsked) -> None:
         draft.drop([event.worker])
         if state.next_training is None:
             num_returns = 0 if state.has_trained else state.config.training.num_returns
-            draft.set(next_training=Training(event.number, tuple(plan.nodes), num_returns))
+            nodes = tuple(node for node in plan.nodes if node in state.nodes)
+            draft.set(next_training=Training(event.number, nodes, num_returns))
             draft.why(f"the script goes on with training {event.number}")
 
 

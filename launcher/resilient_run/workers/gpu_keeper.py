@@ -54,6 +54,16 @@ class GpuKeeper:
             os.close(parent)
         threading.Thread(target=self._serve, name="gpu-keeper", daemon=True).start()
 
+    def clear(self) -> None:
+        """Let go of all memory, because the next job has other arenas."""
+        fds, self._fds = self._fds, {}
+
+        def close() -> None:
+            while fds:
+                os.close(fds.popitem()[1])
+
+        threading.Thread(target=close, name="gpu-keeper", daemon=True).start()
+
     def _serve(self) -> None:
         room = socket.CMSG_LEN(array.array("i").itemsize)
         while True:

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from resilient.code.shelf import Shelf
+from resilient_run.workers.gpu_keeper import GpuKeeper
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
@@ -19,6 +20,7 @@ class Inheritance:
         is_warm: the zygote has told an earlier job that it can fork workers.
         processes: the workers that wait for the next training.
         shelf, code: the code versions, and the digest of the one that has run last.
+        keeper, has_probed: the result of the probe of `--arena`, and whether it has run.
         signals: those that have come while no job ran.
         files: closes the logs. A worker writes to those of the job that has started it.
         stores: closes the store of the process groups that the workers keep.
@@ -31,6 +33,8 @@ class Inheritance:
     processes: list[WorkerProcess] = field(default_factory=list)
     shelf: Shelf | None = None
     code: str = ""
+    keeper: GpuKeeper | None = None
+    has_probed: bool = False
     signals: list[int] = field(default_factory=list)
     files: ExitStack = field(default_factory=ExitStack)
     stores: ExitStack = field(default_factory=ExitStack)

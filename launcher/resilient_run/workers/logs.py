@@ -86,9 +86,11 @@ class Logs:
         return self._attempts.get(number) or self._begin_attempt(number)
 
     def _begin_attempt(self, number: int) -> _Attempt:
+        training = self._options.config.training.number
         environments: dict[int, dict[str, str]] = {
             local_rank: {
-                "TORCHELASTIC_RUN_ID": self._options.run_id,
+                "TORCHELASTIC_RUN_ID": self._options.run_id
+                + f"-training-{training}" * (training > 1),
                 "TORCHELASTIC_RESTART_COUNT": str(number),
                 "RANK": str(local_rank),
                 "LOCAL_RANK": str(local_rank),

@@ -155,6 +155,7 @@ class WorkerPool:
         allow_many_files()
         self._memory = NodeMemory.create(options.num_slots)
         self._arenas = NodeArenas.create(options.num_slots)
+        self._arenas.keeper_path = inherited.keeper.path if inherited.keeper else ""
         self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self._memory))
         self._budget = MemoryBudget(options, self._memory, zygote, self._see, say)
         self._unfit_gpus: set[int] = set()  # by local rank
@@ -248,6 +249,8 @@ class WorkerPool:
             inherited.processes.append(self.processes.pop(process.worker))
         while self._zygote_timers:
             self._zygote_timers.popitem()[1].cancel()
+        if inherited.keeper is not None:
+            inherited.keeper.clear()
         self.rank_pages.close()
         self._memory.close_when_unused()
         self._arenas.close_when_unused()
@@ -895,11 +898,12 @@ class WorkerPool:
 
     async def probe_gpu_memory(self) -> None:
         """Let the arenas have GPU memory if the user wants this, and if it works here."""
-        if self.options.arena != "yes":
+        if self.options.arena != "yes" or self._inherited.has_probed:
             return
+        self._inherited.has_probed = True
         try:
             if keeper := await asyncio.wrap_future(in_thread(gpu_keeper.start_if_possible)):
-                self._arenas.keeper_path = keeper.path
+                self._arenas.keeper_path, self._inherited.keeper = keeper.path, keeper
         except OSError as error:
             self._say(f"--arena is off, because GPU memory does not outlive its process: {error}")
 

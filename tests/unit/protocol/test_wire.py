@@ -58,6 +58,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.Persisted(wire.SELF, None, "disk full"),
     ev.Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
     ev.DrainRequested(15),
+    ev.TrainingAsked(wire.SELF, 1, "why"),
     wire.HandlesStop((15, 2)),
     wire.Renew({"RANK": "1"}),
     wire.CollectiveFound("all_reduce"),
@@ -83,6 +84,7 @@ FROM_AGENT: list[wire.Message] = [
     wire.StopNotice(15),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),
+    wire.NextTraining({"NAME": "value"}),
     wire.EndScript(70, "no copy is left"),
 ]
 

@@ -441,6 +441,10 @@ def _finish(draft: DecisionDraft, ending: Ending) -> None:
     is_later = following is not None and following.number > state.config.training.number
     if is_later and state.drain is not None and outcome is Outcome.DONE:
         outcome, reason = Outcome.DRAINED, f"{state.drain.reason} between two trainings"
+    is_deserted = state.plan is not None and state.nodes.keys().isdisjoint(state.plan.nodes)
+    if is_deserted and ending.scripts_go_on and outcome is Outcome.DONE and not is_later:
+        outcome = Outcome.NODE_LOST  # further trainings may have been to come
+        reason = "all nodes with ranks were lost after the training, before the end of the script"
     if state.drain is not None or (is_later and outcome is not Outcome.DONE):
         following = None
     draft.set_ending(outcome=outcome, reason=reason, finished=True)

@@ -188,6 +188,13 @@ def advance(draft: DecisionDraft) -> None:
         advance(draft)  # the death of a late worker has excluded its slot, which changes the answer
 
 
+def _begin(draft: DecisionDraft, plan: Plan) -> None:
+    if asked := sequel.asked_in(draft.state, plan):
+        sequel.go_back(draft, asked)
+    elif not inspection.begin_with_newcomers(draft, plan):
+        _publish(draft, _with_racks(draft.state, plan))
+
+
 def carry_out(draft: DecisionDraft, action: Action) -> None:
     match action:
         case StartWorkers(slots, standby):
@@ -233,11 +240,8 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             draft.do(action)
         case Wait():
             _begin_wait(draft, action)
-        case Plan() if asked := sequel.asked_in(draft.state, action):
-            sequel.go_back(draft, asked)
         case Plan():
-            if not inspection.begin_with_newcomers(draft, action):
-                _publish(draft, _with_racks(draft.state, action))
+            _begin(draft, action)
         case Drain():
             _stop_unless_nodes_stay(draft, action)
         case Ending(outcome, reason):

@@ -189,7 +189,7 @@ class Server:
         """Return the session of a client that has sent a hello.
 
         Returns:
-            None: the client already has a newer connection.
+            None: the client already has a newer connection, or must wait for the next server.
 
         Raises:
             ConfigError: the client has other options than the server.
@@ -204,6 +204,9 @@ class Server:
                 f"a lease lasts {self.ttl_s:g} s on the node that serves the rendezvous, and "
                 f"{hello.ttl_s:g} s on this node. Give all nodes the same --rdzv-conf lease"
             )
+        closed = self.store.closed
+        if closed and closed.next_training and hello.session not in self._sessions:
+            return None
         self.store.agree(hello.spec)
         session = self._sessions.setdefault(hello.session, _Session())
         if hello.attempt <= session.attempt:

@@ -108,6 +108,43 @@ def test_a_script_that_starts_again_without_progress_ends(launch):
     assert run.code == 70 and "new starts of the script have brought no step" in run.stderr
 
 
+EARLY_STOP = """
+import torch, resilient
+@resilient.train
+def main(job, has_epochs):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = {"loader": job.loader(torch.ones(4, 1), batch_size=1)} if has_epochs else {}
+    job.protect(model=model, optimizer=optimizer, **loader)
+    for epoch in job.epochs(100) if has_epochs else range(100):
+        for batch in loader.get("loader", [torch.ones(1)] * 4):
+            model(batch).sum().backward()
+            optimizer.step()
+            has_epochs or job.commit()
+        if epoch >= 1:
+            break
+    print("steps", job.step, flush=True)
+    return model
+main(%s), main(True)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_epochs", [True, False])
+def test_a_training_that_has_stopped_early_makes_no_further_step(
+    launch, launcher, tmp_path, has_epochs
+):
+    script = launcher.script(EARLY_STOP % has_epochs)
+    run = launch(
+        "--checkpoint-dir=state", "--inject=kill:step=3,training=2", script=script, num_ranks=1
+    ).wait()
+    assert [its.name for its in tmp_path.glob("state/step-*")] == ["step-00000008"], run.text()
+    if has_epochs:
+        assert run.code == 0 and run.stdout == "steps 8\n" * 3, run.text()
+    else:
+        assert run.code == 2 and "now it makes a further step" in run.stderr, run.text()
+
+
 @pytest.mark.slow
 def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
     script = launcher.script(

@@ -52,6 +52,7 @@ def with_transformers(number, net):
         use_cpu=not torch.cuda.is_available(),
         disable_tqdm=True,
     )
+    global trainer  # as in a script without functions
     trainer = Trainer(Model(), arguments, None, rows, rows[:16], callbacks=[Steps()])
     output = trainer.train()
     return output.global_step, output.training_loss, trainer.evaluate()["eval_loss"]
