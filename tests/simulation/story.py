@@ -58,7 +58,7 @@ def dumps(story: Story) -> str:
     It has all options of the job, so that a new default of the product does not change the story.
     """
     chosen = msgspec.to_builtins(story.settings)
-    chosen["config"] = msgspec.structs.asdict(story.settings.config)
+    chosen["config"] = msgspec.to_builtins(msgspec.structs.asdict(story.settings.config))
     nested = {name: chosen.pop(name) for name in ("config", "parallel")}
     options = [f'"{name}": {json.dumps(value)}' for name, value in nested.items()]
     options.append(json.dumps(chosen)[1:-1])
