@@ -351,7 +351,7 @@ class _Process:
     Attributes:
         worker: that of the training in progress.
         device: the one that the process has chosen.
-        arena: that of the last training, in which objects of the script may still lie.
+        arena: that of the newest training, in which objects of the script may still lie.
     """
 
     client: AgentClient
@@ -680,9 +680,11 @@ class _Worker:
 
     def _new_context(self, exact: bool, parallel: Parallel | None) -> ProcessContext:
         client, settings = self._client, startup.read_settings()
+        state = _state(client.page, exact, parallel, client)
+        self._process.arena = state.context.arena  # the state forgets one that it cannot use
         return ProcessContext(
             client,
-            _state(client.page, exact, parallel, client),
+            state,
             Injector(client.page, client.wait_abort),
             settings.checkpoints,
             exact=exact,
@@ -744,7 +746,6 @@ class _Worker:
         context = self._context
         with suppress(RuntimeError):  # a lost device does not undo the success
             context.protected.free()
-        self._process.arena = context.protected.context.arena
         if context.checkpoints is not None and self._rank == 0:
             starts.finish(context.checkpoints, context.step)
 

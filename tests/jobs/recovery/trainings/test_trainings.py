@@ -19,6 +19,8 @@ from tests.jobs.recovery.harness import Run
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.any_device
+
 SCRIPT = Path(__file__).with_name("trainings_script.py")
 TRAINERS = Path(__file__).with_name("trainers_script.py")
 KILLS = "--inject=kill:rank=1,step=3,training=2", "--inject=kill:rank=0,step=5,training=3"
@@ -158,6 +160,7 @@ def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
         "    for step in range(job.step, 6):\n"
         "        model(torch.ones(256)).sum().backward()\n"
         "        optimizer.step()\n"
+        "        optimizer.zero_grad()\n"
         "        job.commit()\n"
         "    agent = resilient.protocol.startup.read_settings().memory_path.split('/')[2]\n"
         "    files = [len(os.listdir(f'/proc/{its}/fd')) for its in ('self', agent)]\n"
