@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -30,20 +31,24 @@ class Program(NamedTuple):
     """A main module that runs as the train function, because of `resilient-run --adapt`.
 
     Attributes:
-        adapt: calls `job.adapt` with a trainer.
+        adapt: calls `job.adapt` with a trainer. It also takes the settings of `adapt_before`.
         step: the step from which the training continues. 0: it begins.
         choose_once: see `Loop.choose_once`.
     """
 
-    adapt: Callable[[Any], None]
+    adapt: Callable[[Any, dict[str, Any]], None]
     step: int
     choose_once: Callable[[str, Callable[[Any], Any]], Any]
 
-    def adapt_before(self, kind: type, method: str) -> None:
+    def adapt_before(self, kind: type, method: str, settings: Sequence[str] = ()) -> None:
         """Adapt each new trainer of a class when the program first calls this method of it.
 
         At that time, the constructors of all subclasses have ended, and their own versions of the
         method have not begun. So it is the same as a line `job.adapt(trainer)` before the call.
+
+        Args:
+            settings: attributes such as "args.output_dir", by which a new process tells the
+                trainers of a program apart.
         """
 
         def init(trainer: Any, *args: Any, **kwargs: Any) -> None:
@@ -54,7 +59,7 @@ class Program(NamedTuple):
                 if not adapted:
                     # The adapter must wrap the method itself, and not the wrappers of the program.
                     outermost = patch(trainer, method, lambda _: original)
-                    self.adapt(trainer)
+                    self.adapt(trainer, {its: attrgetter(its)(trainer) for its in settings})
                     adapted.append(patch(trainer, method, lambda _: outermost))
                 return adapted[0](*args, **kwargs)
 

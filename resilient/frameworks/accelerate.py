@@ -89,8 +89,9 @@ class AccelerateSupport(Adapter):
 
     def attach(self, program: Program) -> None:
         when_imported("accelerate.state", lambda its: _note_timeouts(its.PartialState))
+        settings = "args.output_dir", "args.learning_rate", "args.seed"
         when_imported(
-            "transformers.trainer", lambda its: program.adapt_before(its.Trainer, "train")
+            "transformers.trainer", lambda its: program.adapt_before(its.Trainer, "train", settings)
         )
 
     def matches(self, trainer: Any) -> bool:

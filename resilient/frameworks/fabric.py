@@ -79,7 +79,9 @@ class LightningSupport(Adapter):
         def watch(package: Any) -> None:
             _watch()
             lightning_files.keep_rows(continues=program.step > 0)
-            program.adapt_before(package.Trainer, "fit")
+            program.adapt_before(
+                package.Trainer, "fit", ("default_root_dir", "max_epochs", "max_steps")
+            )
 
         for name in ("lightning.pytorch", "pytorch_lightning"):
             when_imported(name, watch)

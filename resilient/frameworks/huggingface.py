@@ -216,8 +216,8 @@ class HuggingFaceAdapter(TrainerCallback):
         """Replaces `Trainer.train`. The state in memory is newer than any checkpoint on disk."""
         if self._loader is not None:
             raise ConfigError(
-                "trainer.train() was called a second time in the train function: create one "
-                "Trainer, and call train() once"
+                "trainer.train() was called a second time: give each training a new Trainer, and "
+                "without --adapt also its own call of a train function"
             )
         if self._continues:
             resume_from_checkpoint = None

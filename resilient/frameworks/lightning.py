@@ -247,8 +247,8 @@ class LightningAdapter:
         """Replaces `Trainer.fit`. The state in memory is newer than any checkpoint on disk."""
         if self._loader is not None:
             raise ConfigError(
-                "trainer.fit() was called a second time in the train function: create one Trainer, "
-                "and call fit() once"
+                "trainer.fit() was called a second time: give each training a new Trainer, and "
+                "without --adapt also its own call of a train function"
             )
         self._fit(*args, ckpt_path=None if self._is_after_fault else ckpt_path, **kwargs)
 

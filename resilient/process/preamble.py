@@ -48,6 +48,12 @@ _variables_of_nccl: set[str] | None = None
 _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 """Modules through which `os.environ.get` and `os.getenv` read a variable."""
 
+is_late = False
+"""Whether this process has started after the first processes of its job."""
+
+began_s = 0.0
+"""The time of day at which this process has begun to run the script."""
+
 _preamble = ExitStack()
 _needs_rank: Callable[[str], None] | None = None  # see `begin`
 
@@ -59,7 +65,8 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
         variables: the names of the environment variables that depend on the rank.
         wait: waits until this worker has a rank, and sets these variables.
     """
-    global _needs_rank
+    global _needs_rank, is_late, began_s
+    is_late, began_s = handover.is_late, time.time()
     pid, lock = os.getpid(), threading.RLock()
     below, watched = type(os.environ), set(variables)
 

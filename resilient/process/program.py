@@ -8,7 +8,7 @@ trainings.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -18,7 +18,8 @@ from resilient.adapter import registry as adapters
 from resilient.loop.job import call_of
 from resilient.notices import say_once
 from resilient.process import failure
-from resilient.process.train import begin_next_training, train
+from resilient.process.calls import Call
+from resilient.process.train import job_of_trainer, train
 
 
 def run(execute: Callable[[], object]) -> None:
@@ -51,9 +52,9 @@ class _Trainers:
         self._job = job
         self._has_begun = False
 
-    def adapt(self, trainer: Any) -> None:
-        if self._has_begun:
-            self._job = begin_next_training(self._job)
+    def adapt(self, trainer: Any, settings: Mapping[str, Any]) -> None:
+        call = Call.of(type(trainer).__name__, settings)
+        self._job = job_of_trainer(self._job, call, is_first=not self._has_begun)
         self._has_begun = True
         self._job.adapt(trainer)
 

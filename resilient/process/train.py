@@ -59,8 +59,9 @@ from resilient.process import (
     unseeded,
 )
 from resilient.process.agent_client import AgentClient
+from resilient.process.calls import Call
 from resilient.process.rehearsal import Rehearsed, rehearse
-from resilient.process.trainings import IN_TRAINER, Behind, Trainings, describe_call
+from resilient.process.trainings import IN_TRAINER, Behind, Trainings, note_finish
 from resilient.process.watcher import Watcher
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
@@ -173,9 +174,9 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
         calls.append(None)
-        description = describe_call(fn.__name__, _arguments_of(fn, args, kwargs))
+        _note_call(fn.__name__, _arguments_of(fn, args, kwargs))
         if _is_before_training() and _trainings.is_at_finished:
-            return _take_result(description)
+            return _take_result()
         preamble.end()
         CODE.reach_train_function()
         imports.script_packages.update({fn.__module__.partition(".")[0]} - {"resilient"})
@@ -220,7 +221,7 @@ def train(
                 arguments = inspect.signature(fn).bind(None, *args, **kwargs).arguments
                 worker = _run(function, init_process_group, exact, parallel, (fn, arguments))
                 if worker is not None:
-                    _trainings.end(description, result, worker.first_values)
+                    _trainings.end(result, worker.first_values)
                     del worker
                     heap.return_freed_memory()
         except ConfigError as error:
@@ -372,6 +373,16 @@ def _is_before_training() -> bool:
     return bool(_waited) or startup.HANDOVER in os.environ
 
 
+def _note_call(name: str, arguments: dict[str, Any]) -> None:
+    """Find the training of a call, if this is a worker that is in no other training."""
+    if _process is None:
+        is_free = _is_before_training()
+    else:
+        is_free = _process.worker is None and _process.pid == os.getpid()
+    if is_free and not startup.read_settings().adapts:  # else see `job_of_trainer`
+        _trainings.begin(Call.of(name, arguments), is_first_job=_process is None)
+
+
 def _connect_process() -> tuple[_Process | None, bool]:
     """Return this process if it has an agent, and whether the agent counts it as ready."""
     global _process
@@ -382,10 +393,10 @@ def _connect_process() -> tuple[_Process | None, bool]:
     return _process, is_ready
 
 
-def _take_result(description: str) -> Any:
+def _take_result() -> Any:
     """Return the value of a finished training. Without it, wait until the script starts again."""
     is_program = startup.read_settings().adapts
-    result = Behind(1, IN_TRAINER) if is_program else _trainings.take_result(description)
+    result = Behind(1, IN_TRAINER) if is_program else _trainings.take_result()
     if type(result) is not Behind:
         return result
     preamble.end()
@@ -402,7 +413,6 @@ def _wait_for_next_job(process: _Process) -> None:
     if process.arena is not None:
         process.arena.close()
     process.arena = None
-    _trainings.write_result()
     client.send(ev.TrainingAsked(wire.SELF, _trainings.num_passed + 1))
     order, _ = client.next_order()
     while isinstance(order, wire.Import | wire.ReturnFromMain):  # a new leader repeats the end
@@ -412,6 +422,7 @@ def _wait_for_next_job(process: _Process) -> None:
     client.stop()
     client.forget_generations()
     os.environ.update(order.environment)
+    _trainings.num_passed = startup.read_settings().training - 1
 
 
 def _end_at_once(exit_code: int) -> NoReturn:
@@ -421,16 +432,22 @@ def _end_at_once(exit_code: int) -> NoReturn:
     os._exit(exit_code)
 
 
-def begin_next_training(job: Any) -> Any:
-    """End the training of the running call, and return the `Job` of the next one.
+def job_of_trainer(job: Any, call: Call, *, is_first: bool) -> Any:
+    """Return the `Job` for a trainer of a program. If it is another one, the given job ends.
 
     The process keeps its groups, because the objects of the script have them.
     """
-    if read_trial() is not None:
+    if read_trial() is not None and not is_first:
         raise AlreadyReturned  # `resilient check` compares only the first training
     if _process is None or _process.worker is None:
         return job
-    return Job(_process.worker.go_on())
+    if not is_first:
+        _process.worker.finish_early()
+        _trainings.end(None, None)
+    _trainings.begin(call, is_first_job=False)
+    if is_first and _trainings.num_passed:  # the program has left out the training of this job
+        _process.worker.finish_early()
+    return Job(_process.worker.go_on()) if _trainings.num_passed else job
 
 
 def _run(
@@ -459,8 +476,8 @@ def _run(
         )
     if process.worker is not None or process.pid != os.getpid():
         raise ConfigError(
-            "a train function is called before the last one has returned, or in a child process. "
-            "Call them one after another, in the process that resilient-run has started"
+            "a train function is called in a child process, or before the last one has returned. "
+            "Call them one after another, and end each by `return`: an exception fails the job"
         )
     if process.watcher is not None:
         _wait_for_next_job(process)
@@ -748,12 +765,13 @@ class _Worker:
             context.protected.free()
         if context.checkpoints is not None and self._rank == 0:
             starts.finish(context.checkpoints, context.step)
+            note_finish()
 
-    def go_on(self) -> TrainCall:
-        """Finish this job within its call, and return the call of the first generation of the next.
+    def finish_early(self) -> None:
+        """Finish this job within its call.
 
         Raises:
-            BaseException: as a train function does. `_enter` handles it for the newest job.
+            BaseException: as a train function does. `_enter` handles it.
         """
         client, (last, call) = self._client, self._entry
         assert call is not None
@@ -766,7 +784,10 @@ class _Worker:
             _end_at_once(order.exit_code)
         self._context.streams.close()
         self._end_training()
-        _trainings.end("", None, None)
+
+    def go_on(self) -> TrainCall:
+        """Return the call of the next job's first generation, or raise like `finish_early`."""
+        client, (last, _) = self._client, self._entry
         _wait_for_next_job(self._process)
         self._context, self._unseeded = self._new_context(False, None), frozenset()
         self._open(reports=True)

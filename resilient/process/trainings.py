@@ -10,16 +10,22 @@ number generators, and the switches that the call has changed. The call then onl
 **A result file is written only if it holds all that the call has left behind.** A model is no plain
 value, and a change to an object of the script cannot be repeated. A process without the file is
 *behind*, and the whole script starts again; see resilient_run/decisions/sequel.py.
+
+The calls belong to the trainings in their order. But many scripts leave out a training whose files
+exist. So a call that differs from the next training, and equals a later one, is this later one.
 """
 
 from __future__ import annotations
 
+import builtins
 import functools
+import io
+import itertools
 import os
-import reprlib
+import sys
 from collections import deque
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,7 +35,9 @@ import torch
 
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.patches import around, patch
 from resilient.process import preamble
+from resilient.process.calls import Call, Digests, digests_of, first_difference
 from resilient.protocol import startup
 from resilient.setup import switches
 from resilient.setup.first_values import FirstValues
@@ -54,14 +62,17 @@ class _ResultFile(msgspec.Struct, frozen=True):
     """The end of one training on one rank.
 
     Attributes:
-        call: the name of the train function with its plain arguments.
-        lack: why this file cannot stand for the training. The other fields are empty then.
+        returned: the plain parts of the return value.
+        next_call: that of the training which has followed.
+        lack: why this file cannot stand for the training. The fields below are empty then.
         value: the return value as a node, whose tensors are in `tensors`.
         switched: the new values of the switches as a node; see `FirstValues.left_behind`.
     """
 
-    call: str
+    call: Call
     world_size: int
+    returned: Digests = {}
+    next_call: Call = Call()
     lack: str = ""
     value: Any = None
     tensors: dict[str, Any] = {}
@@ -87,28 +98,62 @@ class Trainings:
         self.num_passed = 0
         self._last: _ResultFile | None = None
         self._has_named_lack = False
+        self._call = Call()
+        self._between = ExitStack()  # until the next call
 
     @property
     def is_at_finished(self) -> bool:
         """Whether the next call of a train function belongs to an earlier job than this one."""
         return self.num_passed + 1 < startup.read_settings().training
 
+    def begin(self, call: Call, *, is_first_job: bool) -> None:
+        """Find the training of a call, and count all trainings before it as passed.
+
+        Args:
+            is_first_job: this process has not trained, so it cannot go beyond the current job.
+        """
+        self._between.close()
+        self._call, settings = call, startup.read_settings()
+        if self._last is not None:
+            self._write_result()
+        number = self.num_passed + 1
+        has_sequel = settings.checkpoints is not None and settings.checkpoints.has_sequel
+        if is_first_job and not has_sequel and not self.is_at_finished:
+            return
+        known = _known_calls(number, preamble.read_rank(f"the script calls training {number}"))
+        if (expected := next(known, call)) == call:
+            return
+        numbers = range(number + 1, settings.training + 1 if is_first_job else sys.maxsize)
+        found = next((its for its, other in zip(numbers, known, strict=False) if other == call), 0)
+        if found:
+            self.num_passed = found - 1
+        else:
+            _tell(
+                f"this call of {call.name} does not train, and gets the result of the finished "
+                f"training {number}, although it differs in {call.difference_from(expected)}. If "
+                "that is wrong, choose another --checkpoint-dir"
+            )
+
     # ------------------------------------------------------------ in a rank that has trained
 
-    def end(self, call: str, value: Any, first_values: FirstValues | None) -> None:
+    def end(self, value: Any, first_values: FirstValues | None) -> None:
         """Note the result of the training that has just returned, before the script changes it."""
         self.num_passed += 1
-        empty = _ResultFile(call, int(os.environ.get("WORLD_SIZE", "1")))
+        empty = _ResultFile(self._call, int(os.environ.get("WORLD_SIZE", "1")))
         try:
+            empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
             self._last = _with_result(empty, value, first_values)
         except Exception as error:  # an odd value must not end a script that has trained
             self._last = msgspec.structs.replace(empty, lack=str(error))
 
-    def write_result(self) -> None:
+    def _write_result(self) -> None:
         """Write the file of the last training, because another one follows."""
         result, self._last = self._last, None
         rank = preamble.read_rank("the script has trained")
         assert result is not None
+        result = msgspec.structs.replace(result, next_call=self._call)
+        if rank == 0:
+            self._compare_with_first_time(result)
         try:
             path = _path_of(self.num_passed, rank)
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -120,6 +165,14 @@ class Trainings:
         if rank == 0 and result.lack and not self._has_named_lack:
             self._has_named_lack = True
             self._name_lack(result.lack)
+
+    def _compare_with_first_time(self, result: _ResultFile) -> None:
+        with suppress(OSError, CheckpointCorrupt):
+            if path := first_difference(_read(self.num_passed, 0).returned, result.returned):
+                say(
+                    f"training {self.num_passed} has run again without a step, and its {path} "
+                    "differs from the first time. Give job.protect() what this value follows from"
+                )
 
     def _name_lack(self, lack: str) -> None:
         settings = startup.read_settings()
@@ -134,7 +187,7 @@ class Trainings:
 
     # ------------------------------------------------------------ in a process that starts later
 
-    def take_result(self, call: str) -> Any:
+    def take_result(self) -> Any:
         """Return the value of a finished training, or `Behind`. Set all else as it has left it."""
         number = self.num_passed + 1
         rank = preamble.read_rank(f"the script calls training {number}")
@@ -144,11 +197,6 @@ class Trainings:
             return Behind(number, f"its file cannot be read ({error})")
         if result.lack:
             return Behind(number, result.lack)
-        if rank == 0 and call != result.call:
-            say(
-                f"{call} does not train, and gets the result of {result.call}, which has finished "
-                f"as training {number}. If that is wrong, choose another --checkpoint-dir"
-            )
         device = groups.pick_device(int(os.environ["LOCAL_RANK"]))
         encoding.note_device(device)
 
@@ -164,13 +212,59 @@ class Trainings:
                 holder.write(name, MISSING if value is None else value)
         RandomState().write(result.generators)
         self.num_passed = number
+        with suppress(OSError):
+            self._watch_reads(_path_of(number, 0).stat().st_mtime)
         return encoding.unpack(result.value, get)
 
+    def _watch_reads(self, next_began_s: float) -> None:
+        """Name a file that the script reads now, and that a later training has changed."""
 
-def describe_call(name: str, arguments: Mapping[str, Any]) -> str:
-    """Return a call with those of its arguments that are numbers or strings."""
-    plain = {key: its for key, its in arguments.items() if type(its) in (bool, int, float, str)}
-    return f"{name}({', '.join(f'{key}={reprlib.repr(its)}' for key, its in plain.items())})"
+        def read(below: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+            opened = below(file, mode, *args, **kwargs)
+            if mode.startswith("r") and next_began_s < _changed_s(file) < preamble.began_s:
+                self._between.close()
+                _tell(
+                    f"the script reads {file} after training {self.num_passed}, but the file is "
+                    "newer than that. So this process may get other values than the first one. "
+                    "Give the files of each training names of their own"
+                )
+            return opened
+
+        patch(builtins, "open", around(read), until=self._between)
+        patch(io, "open", around(read), until=self._between)
+
+
+def note_finish() -> None:
+    """Note in its directory that a training after the first one has finished. Rank 0 does so."""
+    settings = startup.read_settings()
+    if settings.training > 1 and (checkpoints := settings.checkpoints) is not None:
+        with suppress(OSError):  # only a script that leaves this training out needs the note
+            Path(checkpoints.directory, startup.FINISHED).touch()
+
+
+def _known_calls(number: int, rank: int) -> Iterator[Call]:
+    """Yield the calls of the trainings that have begun, from the finished one with this number."""
+    result = None
+    with suppress(OSError, CheckpointCorrupt):
+        for its in itertools.count(number):
+            result = _read(its, rank)
+            yield result.call
+    if result is not None:
+        yield result.next_call
+
+
+def _changed_s(file: Any) -> float:
+    """Return the time of day at which the ordinary file with this name was written, or 0."""
+    with suppress(OSError, TypeError):
+        if not os.fsdecode(file).startswith(("/proc/", "/sys/", "/dev/")):
+            return os.path.getmtime(file)
+    return 0.0
+
+
+def _tell(line: str) -> None:
+    """Say a line once for a whole job that starts, and in each process that starts alone."""
+    if preamble.is_late or os.environ.get("RANK") == "0":
+        say(line)
 
 
 def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | None) -> _ResultFile:

@@ -896,11 +896,13 @@ class Training(Struct, frozen=True):
         number: counts the calls of train functions, from 1.
         nodes: those whose processes come from the training before, in the order of their ranks.
         num_returns: how often in a row the script has started again without a new step.
+        unfinished: the number of a training after the first that has begun and not finished, or 0.
     """
 
     number: int = 1
     nodes: tuple[str, ...] = ()
     num_returns: int = 0
+    unfinished: int = 0
 
 
 class Config(Struct, frozen=True):

@@ -21,7 +21,7 @@ from pathlib import Path
 from msgspec import structs
 
 from resilient.protocol.model import Training
-from resilient.protocol.startup import place_of_training
+from resilient.protocol.startup import FINISHED, place_of_training
 from resilient.stderr import write
 from resilient_run import slurm
 from resilient_run.agent.loop import Agent
@@ -76,6 +76,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         is_first: this agent has run no other job.
     """
     number, rendezvous, scratch = training.number, options.rendezvous, options.launch.scratch
+    training = structs.replace(training, unfinished=_unfinished(options.checkpoint_dir, number))
     config = structs.replace(options.config, training=training)
     if number > 1:
         # A spare would run the code between the trainings again, and repeat what it writes.
@@ -107,6 +108,14 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         has_sequel=has_sequel,
         results_directory=results and os.path.abspath(results),
     )
+
+
+def _unfinished(directory: str, number: int) -> int:
+    """Return `Training.unfinished`. Only the newest training can be it."""
+    while directory and os.path.isdir(place_of_training(directory, number + 1)):
+        number += 1
+    has_finished = os.path.exists(os.path.join(place_of_training(directory, number), FINISHED))
+    return number if directory and number > 1 and not has_finished else 0
 
 
 def _training_to_change(options: Options, current: int) -> int:

@@ -434,6 +434,18 @@ def advance_closed(draft: DecisionDraft) -> None:
         _finish(draft, ending)
 
 
+def _why_unfinished(state: JobState) -> str:
+    """Return why a script that ends with this job has not succeeded, or ""."""
+    training = state.config.training
+    if training.unfinished <= (training.number if state.managed else 0):
+        return ""
+    return (
+        f"the script has ended without training {training.unfinished}, which had begun, so a call "
+        "may have got the result of another one. Make the same calls in each start, or choose "
+        "another --checkpoint-dir"
+    )
+
+
 def _finish(draft: DecisionDraft, ending: Ending) -> None:
     """Announce the end of the job, and the training that follows it."""
     state, outcome, reason = draft.state, ending.outcome, ending.reason
@@ -445,6 +457,8 @@ def _finish(draft: DecisionDraft, ending: Ending) -> None:
     if is_deserted and ending.scripts_go_on and outcome is Outcome.DONE and not is_later:
         outcome = Outcome.NODE_LOST  # further trainings may have been to come
         reason = "all nodes with ranks were lost after the training, before the end of the script"
+    if outcome is Outcome.DONE and not is_later and (why := _why_unfinished(state)):
+        outcome, reason = Outcome.UNRECOVERABLE, why
     if state.drain is not None or (is_later and outcome is not Outcome.DONE):
         following = None
     draft.set_ending(outcome=outcome, reason=reason, finished=True)

@@ -147,6 +147,69 @@ def test_a_training_that_has_stopped_early_makes_no_further_step(
         assert run.code == 2 and "now it makes a further step" in run.stderr, run.text()
 
 
+SWEEP = """
+import os, sys, torch, resilient
+from pathlib import Path
+@resilient.train
+def main(job, config):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=config.get("lr", 1))
+    job.protect(model=model, optimizer=optimizer)
+    num_steps = 0
+    for step in range(job.step, 4):
+        optimizer.zero_grad()
+        model(-torch.ones(1)).backward()
+        optimizer.step()
+        job.commit()
+        num_steps += 1
+    Path("last").write_text(str(job.step))
+    return (model, num_steps) if "model" in sys.argv else model.weight.item()
+for lr in 1, 2, 3:
+    if "skips" in sys.argv and os.path.exists(f"lr-{lr}"):
+        continue
+    result = main({} if "alike" in sys.argv else {"lr": lr, "tag": sys.argv[-1]})
+    Path(f"lr-{lr}").write_text(str(result))
+    "reads" in sys.argv and Path("last").read_text()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_script_may_leave_out_finished_trainings(launch, launcher, tmp_path):
+    def run(*options: str, tag: str = "same") -> Run:
+        keywords = {"script": launcher.script(SWEEP), "arguments": ("skips", tag), "num_ranks": 1}
+        ended = launch("--checkpoint-dir=state", *options, **keywords).wait()
+        assert ended.code == 0, ended.text()
+        return ended
+
+    def results() -> list[float]:
+        return [float((tmp_path / f"lr-{lr}").read_text()) for lr in (1, 2, 3)]
+
+    for options in ("--inject=kill:step=2,training=3",), ():
+        assert "differs" not in run(*options).stderr and results() == [4, 8, 12]
+    (tmp_path / "lr-2").unlink()
+    assert "differs" not in run().stderr and results() == [4, 8, 12]
+    (tmp_path / "lr-1").unlink()
+    assert "training 1, although it differs in config['tag']" in run(tag="other").stderr
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(
+    ("arguments", "code", "line"),
+    [
+        (("skips", "alike", "model"), 70, "has ended without training 3, which had begun"),
+        (("model",), 0, "its result[1] differs from the first time"),
+        (("reads",), 0, "reads last after training 1, but the file is newer"),
+    ],
+)
+def test_a_new_process_that_goes_another_way_is_named(launch, launcher, arguments, code, line):
+    options = "--checkpoint-dir=state", "--inject=kill:step=2,training=3"
+    run = launch(*options, script=launcher.script(SWEEP), arguments=arguments, num_ranks=1).wait()
+    assert run.code == code and line in run.stderr, run.text()
+
+
 @pytest.mark.slow
 def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
     script = launcher.script(
@@ -223,11 +286,12 @@ def test_a_lost_node_is_replaced_in_a_later_training(
     "framework",
     [pytest.param(its, marks=NEEDS_FRAMEWORKS) for its in ("transformers", "lightning")],
 )
+@pytest.mark.parametrize("skips", [(), ("--skips",)])
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_each_trainer_of_a_program_is_a_training(launch, assert_like_torchrun, framework):
-    keywords = {"script": TRAINERS, "arguments": (framework,), "num_ranks": 2}
+def test_each_trainer_of_a_program_is_a_training(launch, assert_like_torchrun, framework, skips):
+    keywords = {"script": TRAINERS, "arguments": (framework, *skips), "num_ranks": 2}
     run = launch("--adapt", "--checkpoint-dir=state", KILLS[1], **keywords).wait(300)
-    assert_like_torchrun(run, framework, script=TRAINERS, max_repeats=1)
+    assert_like_torchrun(run, framework, *skips, script=TRAINERS, max_repeats=1)
     assert [len(its) for its in processes_of(run.out)] == [2, 2]
     assert "resilient: " not in run.stderr, run.text()

@@ -15,6 +15,7 @@ from torch.nn import functional as F
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("framework", choices=["transformers", "lightning"])
+parser.add_argument("--skips", action="store_true", help="leave out a first training that is saved")
 options = parser.parse_args()
 options.out.mkdir(exist_ok=True)
 torch.manual_seed(0)
@@ -77,7 +78,8 @@ def with_lightning(number, net):
             return torch.optim.AdamW(self.parameters(), lr=0.01)
 
     quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
-    trainer = L.Trainer(max_epochs=2, strategy="ddp", devices=2, **quiet)
+    place = options.out / f"saved-{number}"
+    trainer = L.Trainer(default_root_dir=place, max_epochs=2, strategy="ddp", devices=2, **quiet)
     loaders = (torch.utils.data.DataLoader(its, batch_size=8) for its in (rows, rows[:16]))
     trainer.fit(Model(), *loaders)
     return trainer.global_step, trainer.callback_metrics["loss"].item()
@@ -87,6 +89,13 @@ results, net = [], layers()
 for number in (1, 2, 3):
     note("pids", f"{number} {os.getpid()}")
     net = layers() if number == 3 else net
+    saved = options.out / f"first-{os.environ['RANK']}.pt"
+    if options.skips and number == 1:
+        if not saved.exists():
+            globals()[f"with_{options.framework}"](number, net)
+            torch.save(net.state_dict(), saved)
+        net.load_state_dict(torch.load(saved))
+        continue
     result = globals()[f"with_{options.framework}"](number, net)
     weights = torch.cat([its.detach().cpu().flatten() for its in net.parameters()])
     results.append((result, hashlib.sha256(weights.numpy()).hexdigest()))
