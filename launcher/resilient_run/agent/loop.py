@@ -484,12 +484,9 @@ class Agent:
 
     def _tell_unused_options(self, leads: bool) -> None:
         """Keep the user from taking a job for a practice, or for one that can be continued."""
-        plan, ranks, where = self.pool.plan, None, ""
-        if self.options.rendezvous.has_peers:  # the other nodes speak for their ranks
-            ranks, where = [*plan.ranks_on(self.options.node)] if plan else [], " of this node"
-            max_ranks = self.options.num_slots * self.options.config.max_nodes
-            ranks += range(plan.world_size, max_ranks) if plan and leads else ()
-        for spec in self.pool.injected.missed(ranks):
+        has_peers = self.options.rendezvous.has_peers
+        where = " of this node" if has_peers else ""
+        for spec in self.pool.injected.missed(has_peers=has_peers, leads=leads):
             self.console.say(f"--inject {spec} did not happen: no rank{where} came to this place")
         job = self.leading.job if self.leading is not None else None
         if self.options.checkpoint_dir and job is not None and job.persisted_step is None:

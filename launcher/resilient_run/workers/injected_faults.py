@@ -40,6 +40,16 @@ class InjectedFaults:
         self._num_by_ended: Counter[int] = Counter()  # the ended workers that have had the fault
         self._local_ranks: dict[int, set[int]] = {}  # where a fault of the machine begins
         self._began_s: dict[int, float] = {}
+        self._kept_ranks: set[int] | None = None  # those that this node has had all the time
+        self._max_world_size = math.inf  # unknown to a node that has not seen the job start
+
+    def note_ranks(self, generation: int, ranks: Collection[int], world_size: int) -> None:
+        """Note the ranks that this node has in a generation."""
+        if self._kept_ranks is None:
+            self._kept_ranks = set(ranks) if generation == 0 else set()
+            self._max_world_size = world_size if generation == 0 else math.inf
+        self._kept_ranks.intersection_update(ranks)
+        self._max_world_size = max(self._max_world_size, world_size)
 
     def observe(self, pages: Iterable[Page]) -> None:
         """Note when faults have begun."""
@@ -108,15 +118,23 @@ class InjectedFaults:
                 result = replace(result, problem=f"{where}: its device fails (injected fault)")
         return result
 
-    def missed(self, ranks: Collection[int] | None = None) -> list[str]:
+    def missed(self, *, has_peers: bool = False, leads: bool = False) -> list[str]:
         """Return the faults that have not happened. Call this after all workers have ended.
 
         Args:
-            ranks: only the faults that may hit one of these count. None: all count.
+            has_peers: the job may have other nodes. A rank that has moved may have had its fault
+                on one of them, so this node speaks only for the ranks that it has always had.
+            leads: this node also speaks for the ranks that the job has never had.
         """
+
+        def is_known(rank: int | None) -> bool:
+            kept = self._kept_ranks or set()
+            if rank is None:
+                return bool(kept)
+            return rank in kept or (leads and rank >= self._max_world_size)
+
         return [
             spec
             for index, (spec, fault) in enumerate(zip(self._specs, self._faults, strict=True))
-            if index not in self._began_s
-            if ranks is None or (ranks and fault.rank in (None, *ranks))
+            if index not in self._began_s and (not has_peers or is_known(fault.rank))
         ]

@@ -414,7 +414,7 @@ class WorkerPool:
         self.loop.add_reader(process.socket, self._on_worker, process)
         self._expect_reply(worker)
         if plan is not None and not self.managed:
-            self.plan = plan
+            self._set_plan(plan)
             workers = [member.worker for member in self._local_members(plan)]
             self.detector.watch(plan.generation, workers, time.monotonic(), managed=False)
 
@@ -493,9 +493,14 @@ class WorkerPool:
         """Return the members of the plan that are on this node."""
         return plan.members_on(self.options.node)
 
+    def _set_plan(self, plan: Plan) -> None:
+        self.plan = plan
+        ranks = plan.ranks_on(self.options.node)
+        self.injected.note_ranks(plan.generation, ranks, plan.world_size)
+
     def enter(self, plan: Plan, in_new_processes: bool) -> None:
         """Tell this node's members of the plan to enter the generation."""
-        self.plan = plan
+        self._set_plan(plan)
         self._memory.enter(plan.generation)
         self.loop.call_soon(self.code.prepare, plan.code)  # ranks may continue in new processes
         members = self._local_members(plan)

@@ -98,6 +98,28 @@ def test_the_node_that_takes_the_rank_over_is_sound(pages, kind):
     assert node.failing_slots(20) == [] and node.test() == PASSED
 
 
+@pytest.mark.parametrize(
+    ("generations", "leads", "is_named"),
+    [
+        pytest.param([(0, [2, 3], 4), (1, [3, 0], 4)], False, True, id="its own rank"),
+        pytest.param([(0, [0, 1], 4)], True, False, id="the rank of another node"),
+        pytest.param([(0, [], 4), (1, [2, 3], 4)], False, False, id="a standby node"),
+        pytest.param([(1, [2, 3], 4)], True, False, id="a late node"),
+        pytest.param([(0, [2, 3], 4), (1, [0, 1], 4)], False, False, id="a rank that has left"),
+        pytest.param([(0, [0, 1], 4), (1, [0, 1], 2)], True, False, id="a job that has shrunk"),
+        pytest.param([(0, [0, 1], 2)], True, True, id="a rank that never was"),
+        pytest.param([(0, [0, 1], 2)], False, False, id="only the leader names it"),
+    ],
+)
+def test_a_node_names_only_a_fault_that_cannot_have_happened_elsewhere(
+    generations, leads, is_named
+):
+    faults = InjectedFaults(["kill:rank=3,step=20"])
+    for generation, ranks, world_size in generations:
+        faults.note_ranks(generation, ranks, world_size)
+    assert bool(faults.missed(has_peers=True, leads=leads)) == is_named
+
+
 def test_a_loop_without_a_loader_makes_no_step_on_the_machine(pages):
     injector = Injector(pages[0])
     injector.arm(("raise:step=20", "bad-mount:step=20"), rank=0, generation=1)
