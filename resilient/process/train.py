@@ -347,12 +347,12 @@ def _check_diloco(
 
 @dataclass
 class _Process:
-    """What a worker process keeps from one training to the next.
+    """The state that a worker process keeps from one training to the next.
 
     Attributes:
-        worker: that of the training in progress.
-        device: the one that the process has chosen.
-        arena: that of the newest training, in which objects of the script may still lie.
+        worker: the worker of the training in progress.
+        device: the device that the process has chosen.
+        arena: the arena of the newest training. Objects of the script may still lie in it.
     """
 
     client: AgentClient
@@ -364,7 +364,7 @@ class _Process:
 
 
 _process: _Process | None = None
-"""None until a train function is called under an agent."""
+"""The state of this process. It is None until a train function is called under an agent."""
 _trainings = Trainings()
 
 
@@ -433,7 +433,7 @@ def _end_at_once(exit_code: int) -> NoReturn:
 
 
 def job_of_trainer(job: Any, call: Call, *, is_first: bool) -> Any:
-    """Return the `Job` for a trainer of a program. If it is another one, the given job ends.
+    """Return the `Job` for a trainer of a program. A further trainer ends the given job.
 
     The process keeps its groups, because the objects of the script have them.
     """
@@ -660,7 +660,8 @@ class _Worker:
     """The training thread of a process that has an agent. It carries out the agent's orders.
 
     Attributes:
-        first_values: None if this process calls the train function only once.
+        first_values: the values with which each call begins. It is None if this process calls the
+            train function only once.
     """
 
     def __init__(

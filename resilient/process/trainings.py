@@ -63,7 +63,7 @@ class _ResultFile(msgspec.Struct, frozen=True):
 
     Attributes:
         returned: the plain parts of the return value.
-        next_call: that of the training which has followed.
+        next_call: the call of the next training.
         lack: why this file cannot stand for the training. The fields below are empty then.
         value: the return value as a node, whose tensors are in `tensors`.
         switched: the new values of the switches as a node; see `FirstValues.left_behind`.
@@ -91,7 +91,7 @@ class Trainings:
     """The trainings that this process has passed.
 
     Attributes:
-        num_passed: their number.
+        num_passed: the number of these trainings.
     """
 
     def __init__(self) -> None:
@@ -188,7 +188,7 @@ class Trainings:
     # ------------------------------------------------------------ in a process that starts later
 
     def take_result(self) -> Any:
-        """Return the value of a finished training, or `Behind`. Set all else as it has left it."""
+        """Return the value of a finished training, or `Behind`. Restore its RNG and switches."""
         number = self.num_passed + 1
         rank = preamble.read_rank(f"the script calls training {number}")
         try:
@@ -262,7 +262,7 @@ def _changed_s(file: Any) -> float:
 
 
 def _tell(line: str) -> None:
-    """Say a line once for a whole job that starts, and in each process that starts alone."""
+    """Print a line on rank 0 if the whole job starts, or in this process if it starts late."""
     if preamble.is_late or os.environ.get("RANK") == "0":
         say(line)
 

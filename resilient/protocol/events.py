@@ -255,11 +255,11 @@ class WorkerExited(Message, frozen=True):
 
 
 class TrainingAsked(Message, frozen=True):
-    """The script of a worker has come to another training than that of this job.
+    """The script of a worker has reached a training that this job does not run.
 
     Attributes:
-        number: that of the next training, or of an earlier one whose result the process lacks.
-        why: the reason for this lack.
+        number: the number of the next training, or of an earlier one whose result is missing.
+        why: the reason why the process lacks this result.
     """
 
     worker: Worker

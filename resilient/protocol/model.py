@@ -890,11 +890,11 @@ def stop_reason(signum: int) -> str:
 
 
 class Training(Struct, frozen=True):
-    """One of the trainings of a script. Each of them is a job; see process/trainings.py.
+    """A training of a script, which runs as a job of its own; see process/trainings.py.
 
     Attributes:
         number: counts the calls of train functions, from 1.
-        nodes: those whose processes come from the training before, in the order of their ranks.
+        nodes: the nodes that keep their processes from the previous training, in rank order.
         num_returns: how often in a row the script has started again without a new step.
         unfinished: the number of a training after the first that has begun and not finished, or 0.
     """
@@ -950,7 +950,7 @@ class Config(Struct, frozen=True):
         max_skips: how often this start of the job may decide to skip steps.
         skipped_steps: the steps that the user has chosen to skip.
         time_between_faults_s: see `Setbacks.given_s`.
-        training: the one that this job runs.
+        training: the training that this job runs.
     """
 
     min_world_size: int | None = 1

@@ -25,7 +25,7 @@ GIVEN_UP = ".given-up-after"
 """A file in the checkpoint directory with the step to which a roll-back has returned. It exists
 until the bucket has given up its newer checkpoints, too."""
 FINISHED = ".finished"
-"""A file in the checkpoint directory of each training after the first one that has finished."""
+"""The file that marks the directory of a finished training. The first training has no such file."""
 
 
 def place_of_training(place: str, number: int) -> str:

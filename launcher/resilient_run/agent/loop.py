@@ -255,7 +255,7 @@ class Agent:
             self.reminder.close()
 
     def _close_or_keep_stores(self) -> None:
-        """With --adapt, the processes keep their groups, and so need the first store of these."""
+        """With --adapt, the processes keep their groups, so their first store stays open."""
         inherited, following = self.inherited, self.next_training
         keeps_groups = self.options.adapt and following is not None and bool(following.nodes)
         if keeps_groups and not self.options.config.training.nodes:

@@ -60,7 +60,7 @@ def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
             slurm.tell_next_job()
         training, inherited.is_first = agent.next_training, False
         if options.checkpoint_dir:
-            with suppress(OSError):  # the directory tells the trainings before that it has begun
+            with suppress(OSError):  # the directory shows that this training has begun
                 os.makedirs(place_of_training(options.checkpoint_dir, training.number))
         _write_number(options, CURRENT, training.number)
         write(f"resilient-run: training {training.number} of the script begins")
@@ -111,7 +111,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
 
 
 def _unfinished(directory: str, number: int) -> int:
-    """Return `Training.unfinished`. Only the newest training can be it."""
+    """Return `Training.unfinished`. Only the newest training can be unfinished."""
     while directory and os.path.isdir(place_of_training(directory, number + 1)):
         number += 1
     has_finished = os.path.exists(os.path.join(place_of_training(directory, number), FINISHED))

@@ -78,7 +78,7 @@ class CodeVersions:
     Args:
         say: prints one line for the user.
         leave: ends this node with a reason.
-        shelf: that of an earlier job of this agent.
+        shelf: the shelf of an earlier job of this agent.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""What a node keeps from the job of one training to the next; see agent/trainings.py."""
+"""Holds the resources that a node keeps from one training to the next; see agent/trainings.py."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
 @dataclass
 class Inheritance:
-    """Everything else belongs to one job, and each job creates it again.
+    """The resources of a node that outlast a job. Each job creates all other resources again.
 
     Attributes:
         is_first: no job of this agent has ended yet.
@@ -21,8 +21,8 @@ class Inheritance:
         processes: the workers that wait for the next training.
         shelf, code: the code versions, and the digest of the one that has run last.
         keeper, has_probed: the result of the probe of `--arena`, and whether it has run.
-        signals: those that have come while no job ran.
-        files: closes the logs. A worker writes to those of the job that has started it.
+        signals: the signals that have arrived between two jobs.
+        files: closes the logs. A worker writes to the logs of the job that has started it.
         stores: closes the store of the process groups that the workers keep.
     """
 

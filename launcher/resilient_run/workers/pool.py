@@ -221,7 +221,7 @@ class WorkerPool:
         return is_warm
 
     def _take_over(self, process: WorkerProcess) -> None:
-        """Make a worker of the training before one of this job."""
+        """Add a worker of the previous training to this job."""
         assert process.request is not None and process.pidfd is not None
         self.processes[process.worker], self.worker_logs[process.worker] = process, process.logs
         variables = process.request.environment | self._settings
@@ -232,7 +232,7 @@ class WorkerPool:
         self.loop.add_reader(process.pidfd, self._on_ended, process.worker, process.pidfd)
 
     def call_inherited(self) -> None:
-        """Let the workers of the training before begin this one."""
+        """Tell the workers of the previous training to begin this one."""
         for process in self.processes.values():
             process.send(wire.NextTraining(self._settings))
 

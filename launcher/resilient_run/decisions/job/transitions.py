@@ -153,7 +153,7 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots.
 
-    The nodes of the training before come first, so that their processes keep their ranks.
+    The nodes of the previous training come first, so that their processes keep their ranks.
     """
     former = {node: index for index, node in enumerate(draft.state.config.training.nodes)}
     order = sorted(usable_nodes(draft.state), key=lambda its: (former.get(its, len(former)), its))
