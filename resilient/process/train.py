@@ -174,7 +174,7 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
         calls.append(None)
-        _note_call(fn.__name__, _arguments_of(fn, args, kwargs))
+        _note_call(getattr(fn, "__name__", type(fn).__name__), _arguments_of(fn, args, kwargs))
         if _is_before_training() and _trainings.is_at_finished:
             return _take_result()
         preamble.end()

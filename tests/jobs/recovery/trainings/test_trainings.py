@@ -210,6 +210,17 @@ def test_a_new_process_that_goes_another_way_is_named(launch, launcher, argument
     assert run.code == code and line in run.stderr, run.text()
 
 
+def test_a_train_function_needs_no_name(launch, launcher):
+    script = launcher.script(
+        "import functools, resilient\n"
+        "def train(job, fold):\n"
+        "    return fold\n"
+        "print([resilient.train(functools.partial(train, fold=its))() for its in (1, 2)])\n"
+    )
+    run = launch("--spares=0", script=script, num_ranks=1).wait()
+    assert (run.code, run.stdout) == (0, "[1, 2]\n"), run.text()
+
+
 @pytest.mark.slow
 def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
     script = launcher.script(
