@@ -174,7 +174,8 @@ def train(
     def main(*args: Any, **kwargs: Any) -> Any:
         children.check_guard()
         calls.append(None)
-        _note_call(getattr(fn, "__name__", type(fn).__name__), _arguments_of(fn, args, kwargs))
+        arguments = _arguments_of(fn, args, kwargs)
+        _note_call(getattr(fn, "__name__", type(fn).__name__), arguments)
         if _is_before_training() and _trainings.is_at_finished:
             return _take_result()
         preamble.end()
@@ -218,7 +219,6 @@ def train(
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
-                arguments = inspect.signature(fn).bind(None, *args, **kwargs).arguments
                 worker = _run(function, init_process_group, exact, parallel, (fn, arguments))
                 if worker is not None:
                     _trainings.end(result, worker.first_values)
