@@ -39,7 +39,7 @@ import resource
 import struct
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -57,7 +57,10 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _SHARD, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL = range(19, 24)
+_IS_ONCE, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
+
+MAX_OWN_SHARDS = 4
+"""The most shards that one rank holds. Each of them belongs to another component of the state."""
 
 _NUM_SPARED = {1: 2, 2: 2, 3: 1}
 """The number of records that a write spares, by their distance in steps. The newest record of a
@@ -120,7 +123,7 @@ class Reading:
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
         is_once: the worker is in a section that does not run again after a fault.
-        shard: the part of the state that the worker has.
+        shards: the parts of the state that the worker has.
         num_shards: the number of different parts of the state; 0 before it is protected.
     """
 
@@ -138,7 +141,7 @@ class Reading:
     total_steps: int
     loss: float | None
     is_once: bool
-    shard: int
+    shards: tuple[int, ...]
     num_shards: int
 
     @property
@@ -247,8 +250,10 @@ class Page:
     def set_once(self, is_once: bool) -> None:
         self._words[_IS_ONCE] = is_once
 
-    def set_shard(self, shard: int, num_shards: int) -> None:
-        self._words[_SHARD], self._words[_NUM_SHARDS] = shard, num_shards
+    def set_shards(self, shards: Sequence[int], num_shards: int) -> None:
+        for index, shard in enumerate(shards, _SHARDS):
+            self._words[index] = shard
+        self._words[_NUM_OWN_SHARDS], self._words[_NUM_SHARDS] = len(shards), num_shards
 
     def set_loss(self, loss: float | None) -> None:
         bits = struct.pack("d", math.nan if loss is None else loss)
@@ -388,7 +393,7 @@ class Page:
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
             is_once=bool(words[_IS_ONCE]),
-            shard=words[_SHARD],
+            shards=tuple(words[_SHARDS : _SHARDS + MAX_OWN_SHARDS])[: words[_NUM_OWN_SHARDS]],
             num_shards=words[_NUM_SHARDS],
         )
 

@@ -32,7 +32,8 @@ class CommittedState:
         snapshot: the tensor state by reference, and copies of the metadata.
         watch: has the checksums of the tensor state at the commit.
         is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
-        is_sealed: the arena has a checksum of these values; see committed_step/sealing.py.
+        is_sealed: the arena has a checksum of these values, or needs none because they have
+            replicas. So they fit the seals of other ranks; see committed_step/sealing.py.
 
     Args:
         watch: of tensors with the same values. Otherwise the tensor state is read now.

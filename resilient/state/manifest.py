@@ -13,6 +13,7 @@ box is a whole tensor.
 from __future__ import annotations
 
 from enum import Enum
+from itertools import accumulate
 from math import prod
 from typing import Annotated, Any, Literal, TypeAlias
 
@@ -139,47 +140,88 @@ def with_parameter(name: str, old: str, new: str) -> str:
 
 
 class StateDivision(Enum):
-    """The way in which a generation divides the state into shards."""
+    """The way in which a generation divides a component into shards."""
 
-    WHOLE = "whole"  # each rank has the whole state, as with DDP
+    WHOLE = "whole"  # each rank has all of it, as with DDP
     BY_RANK = "by rank"  # whole tensors differ between the ranks; see rank_shards.py
     MESH = "mesh"  # a mesh cuts the tensors, or puts them on different stages
     FIXED = "fixed"  # a framework cuts them in its own way; see objects/shard.py
+
+
+class Component(Struct, frozen=True):
+    """A set of objects or parameters that has its own holders; see moving/holders.py.
+
+    Attributes:
+        names: those of its objects or parameters. The main component has none.
+        is_common: its shards have more holders than the main ones.
+    """
+
+    division: StateDivision = StateDivision.WHOLE
+    num_shards: int = 1
+    names: tuple[str, ...] = ()
+    is_common: bool = False
 
 
 class Placement(Struct, frozen=True):
     """The way in which a generation has divided the state, and the place of one part in it.
 
     Attributes:
+        components: the main one comes first. Their shards are numbered in this order.
         sharding_id: see `StateCopy`.
         generation: the generation that has restored or committed the state.
-        is_leading: this is the first shard of its pipeline stage, or of a job without stages.
+        is_leading: this is the first shard of its component in its pipeline stage.
         was_resized: the division is BY_RANK, and the number of ranks has changed at some time.
         owners: the ranks of each object that only some ranks protect; see owners.py.
+        divided_step: the step at which the ranks have last found other components, or -1.
     """
 
     mesh: Mesh = (1, 1, 1)
-    division: StateDivision = StateDivision.WHOLE
+    components: Annotated[tuple[Component, ...], Meta(min_length=1)] = (Component(),)
     sharding_id: int = 0
     shard: int = 0
-    num_shards: int = 1
     generation: int = -1
     is_leading: bool = True
     was_resized: bool = False
     owners: dict[str, tuple[int, ...]] = {}
+    divided_step: int = -1
 
     @property
     def world_size(self) -> int:
         return prod(self.mesh)
 
     @property
+    def num_shards(self) -> int:
+        return sum(component.num_shards for component in self.components)
+
+    @property
+    def main(self) -> Component:
+        return self.components[0]
+
+    @property
+    def component(self) -> Component:
+        """The component to which the shard of this part belongs."""
+        ends = accumulate(component.num_shards for component in self.components)
+        pairs = zip(self.components, ends, strict=True)
+        return next((component for component, end in pairs if self.shard < end), self.main)
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this part is a shard of the main component."""
+        return self.component is self.main
+
+    @property
+    def owned_names(self) -> tuple[str, ...]:
+        """The objects of some ranks that the main shards lack."""
+        return tuple(name for one in self.components if not one.is_common for name in one.names)
+
+    @property
     def has_mesh(self) -> bool:
-        return self.division is StateDivision.MESH
+        return self.main.division is StateDivision.MESH
 
     @property
     def is_cut(self) -> bool:
         """Whether a mesh or a framework says which shard each rank must have."""
-        return self.division in (StateDivision.MESH, StateDivision.FIXED)
+        return self.main.division in (StateDivision.MESH, StateDivision.FIXED)
 
     def state_copy(self, step: int, source: SourceName, num_sections: int) -> StateCopy:
         """Return the label of a copy of this part."""

@@ -1,9 +1,9 @@
 """Says to whom the objects belong that only some ranks protect, such as a saver on rank 0.
 
-**Such an object belongs to the number of its rank, and not to a process.** It needs no place of its
-own. Its small values are in the record of its rank (rank_state.py). Its modules and its large
-values make the state of each rank a shard (rank_shards.py). On the same number of ranks, records
-and shards stay with their numbers anyway.
+**Such an object belongs to the number of its rank, and not to a process.** Its small values are in
+the record of its rank (rank_state.py). Its modules and its large values are in a shard that only
+this rank holds (moving/holders.py). On the same number of ranks, records and shards stay with their
+numbers anyway.
 
 On another number of ranks, a process usually keeps its record and its shard, so that little has to
 move. The *owners* of such objects are the exception, and so is rank 0, because scripts often change

@@ -1,20 +1,31 @@
-"""Defines a *part*: the share of the state that one rank has, in a form that others can use.
+"""Defines a *part*: one shard of the state, in a form that other processes can use.
 
 Checkpoints in memory and on disk consist of parts, and so do the messages between processes. A part
-describes itself, so it needs neither its process nor its device mesh. Ranks with the same part are
-replicas, and have the same *shard*.
+describes itself, so it needs neither its process nor its device mesh. A rank has one part for each
+component that it holds; see moving/holders.py.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.state.encoding import dtype_name
-from resilient.state.manifest import Entry, Kind, Manifest, Metadata, Scope, StateDivision, entry_of
+from resilient.state.manifest import (
+    Component,
+    Entry,
+    Kind,
+    Manifest,
+    Metadata,
+    Placement,
+    Scope,
+    StateDivision,
+    entry_of,
+)
 from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
 from resilient.torch_private.tensors import local_tensor
 
@@ -29,7 +40,7 @@ may belong to the place of its rank, as a cache for the local attention heads do
 
 
 class Part(NamedTuple):
-    """The state of one rank at one step. `tensors` has the local tensor of each entry."""
+    """Some state of one rank at one step. `tensors` has the local tensor of each entry."""
 
     manifest: Manifest
     metadata: Metadata
@@ -54,6 +65,13 @@ class Part(NamedTuple):
         metadata = Metadata(objects, optimizers, old.record, some(old.fields), some(old.made_as))
         return Part(replace(manifest, entries=some(manifest.entries)), metadata, some(tensors))
 
+    def of_component(self) -> Part:
+        """Return only the tensors and the values of the component that the placement names."""
+        placement = self.manifest.placement
+        if len(placement.components) == 1:
+            return self
+        return self.select(in_component(placement, self.manifest.entries))
+
     def together_with(self, other: Part) -> Part:
         """Return this part with the tensors and the values of another one, but not its record."""
         manifest, own, more = self.manifest, self.metadata, other.metadata
@@ -66,6 +84,28 @@ class Part(NamedTuple):
         )
 
 
+def in_component(placement: Placement, entries: Mapping[str, Entry]) -> Callable[[str], bool]:
+    """Return a test of whether a tensor or a value belongs to the component of this placement.
+
+    Optimizer state belongs to the component of its parameter. An attribute of an optimizer may
+    depend on all of its parameters, so it stays in the main component.
+    """
+    indexes = _indexes_by_name(placement.components)
+    own = placement.components.index(placement.component)
+
+    def belongs(name: str) -> bool:
+        entry = entries.get(name)
+        key = entry.parameter if entry and entry.parameter and not entry.is_attribute else name
+        return (indexes.get(key) or indexes.get(key.partition(".")[0], 0)) == own
+
+    return belongs
+
+
+@lru_cache(maxsize=2)
+def _indexes_by_name(components: tuple[Component, ...]) -> dict[str, int]:
+    return {name: index for index, component in enumerate(components) for name in component.names}
+
+
 def as_part(snapshot: StateSnapshot, manifest: Manifest | None = None) -> Part:
     """Return a part that refers to the tensors of this snapshot.
 
@@ -73,7 +113,7 @@ def as_part(snapshot: StateSnapshot, manifest: Manifest | None = None) -> Part:
         manifest: has everything but the step and the entries.
     """
     manifest, entries, tensors = manifest or Manifest(), {}, {}
-    is_by_rank = manifest.placement.division is StateDivision.BY_RANK
+    is_by_rank = manifest.placement.component.division is StateDivision.BY_RANK
     for kind in KINDS:
         for name, tensor in snapshot.of_kind(kind).items():
             tensors[name] = local_tensor(tensor)

@@ -183,7 +183,7 @@ class Protected:
 
         self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
         self._name_withheld_step(resume_point.step)
-        self.live.adopt(registry, restoration.placement, resume_point.step)
+        self.live.adopt(registry, restoration.placements, resume_point.step)
         for optimizer in () if self.live.keeps_copy else registry.hooked:
             self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
             self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))

@@ -25,6 +25,7 @@ import numpy
 import torch
 from torch import Tensor
 
+from resilient.state.boxes import Span, joined
 from resilient.state.fingerprint import WIDTH, hash_of, hashes_at, is_in_host_memory, sums_of
 from resilient.state.snapshot import ToHost, local_of
 from resilient.state.sums import SumTasks, kernel_of, sums_bytes
@@ -78,6 +79,7 @@ class _ReadingPlan:
         self.places: dict[str, _WatchedTensor] = {}
         self._sizes: dict[torch.device, int] = {}
         self._singles: list[tuple[int, _WatchedTensor]] = []
+        self._spans: dict[tuple[str, ...], list[tuple[torch.device, tuple[Span, ...]]]] = {}
         dense: dict[torch.device, list[tuple[int, int, int]]] = {}
         for name, index in sorted(zip(tensors, range(len(tensors)), strict=True)):
             local = local_of(tensors[name])
@@ -98,6 +100,18 @@ class _ReadingPlan:
             (indices, sizes, starts), kernel = zip(*rows, strict=True), kernel_of(device)
             assert kernel is not None
             self._summed.append((device, indices, SumTasks(kernel, sizes, starts)))
+
+    def spans_without(
+        self, objects: tuple[str, ...]
+    ) -> list[tuple[torch.device, tuple[Span, ...]]]:
+        """Return each device with checksums of other objects than these, and where they are."""
+        if objects not in self._spans:
+            found: dict[torch.device, list[Span]] = {}
+            for name, (*_, device, start, end) in self.places.items():
+                if end > start and name.partition(".")[0] not in objects:
+                    found.setdefault(device, []).append((start, end + -end % 8))
+            self._spans[objects] = [(device, joined(spans)) for device, spans in found.items()]
+        return self._spans[objects]
 
     def read(
         self, tensors: Sequence[Tensor], addresses: Sequence[int], num_threads: int
@@ -230,10 +244,18 @@ class WriteWatch:
         data = {device: self._sums[device].numpy().tobytes() for device in devices}
         return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
 
-    def digests(self) -> list[Tensor]:
-        """Return some bytes on each device, which replicas have in common. This does not wait."""
-        pairs = self.on_devices.items()
-        return [WriteWatch({"": sums}).on_devices[device] for device, sums in pairs]
+    def digests(self, without: tuple[str, ...] = ()) -> list[Tensor]:
+        """Return some bytes on each device, which replicas have in common. This does not wait.
+
+        Args:
+            without: the names of objects that only some replicas have.
+        """
+        found = []
+        for device, spans in self.plan.spans_without(without):
+            pieces = [self.on_devices[device][start:end] for start, end in spans]
+            sums = torch.cat(pieces) if len(pieces) > 1 else pieces[0]
+            found.append(WriteWatch({"": sums}).on_devices[device])
+        return found
 
 
 def _way_of(tensor: Tensor) -> tuple[tuple[int, ...], bool]:

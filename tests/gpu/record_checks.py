@@ -225,12 +225,12 @@ def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
     live = rank.state.live
     with stopped_gpu():
         rank.step(6)
-        sealed = live.part_of(without_waiting(snapshot := live.committed.snapshot))
+        sealed = live.part_of(without_waiting(snapshot := live.committed.snapshot), 0)
     for step in range(7, 14):
         rank.state.settle()
         rank.stats.growing = torch.ones(4 << step, device="cuda")
         rank.step(step)
-    assert closed_part(sealed)[:2] == live.part_of(snapshot)[:2]
+    assert closed_part(sealed)[:2] == live.part_of(snapshot, 0)[:2]
     assert record_of(rank.state.rank_state.by_step[13]) == record_of(rank.page.kept(13))
 
 

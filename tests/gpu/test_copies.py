@@ -138,7 +138,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
         monkeypatch.setattr(pinning, "PIECE_BYTES", 1 << 16)
     memory.ledger.note_training()
     checkpoints = MemoryCheckpoints(memory, 0, print)
-    checkpoints.enter(0, 0, 0, [(0, 0)])
+    checkpoints.enter(0, 0, 0, [(0, [0])])
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
         began_s = time.perf_counter()
         assert checkpoints.begin(StateCopy(3), part_of(3, state), DiskRequest(""))

@@ -101,14 +101,14 @@ MUTANTS = {
     ),
     "a restored optimizer uses the memory of the checkpoint": Mutant(
         "resilient/state/moving/restore.py",
-        old="if offer and not offer.is_live:",
-        new="if False:",
+        old="if offer and not offer.is_live else",
+        new="if False else",
         killer=PROTECT + "test_a_restored_optimizer_does_not_follow_the_slot_of_its_checkpoint",
     ),
     "tensor-parallel ranks keep different generators on a new mesh": Mutant(
         "resilient/state/moving/restore.py",
         old="state.restore(snapshot, data, generators_of, ",
-        new="state.restore(snapshot, data, ",
+        new="state.restore(snapshot, data, None, ",
         killer=SHARDED + "test_ranks_that_become_tensor_parallel_draw_the_same_numbers",
     ),
     "the next node keeps no records for the memory checkpoints": Mutant(

@@ -137,7 +137,7 @@ class _Checkpoint:
         self._manifests = [read_manifest(path, self._index, shard) for shard in shards]
         self._metadata = [read_metadata(path, self._index, shard) for shard in shards]
         self._placement = self._manifests[0].placement
-        if self._placement.division is StateDivision.FIXED:
+        if self._placement.main.division is StateDivision.FIXED:
             raise ConfigError(
                 "only the framework can join the shards of this checkpoint: start the job again, "
                 "and let the framework save the model"
@@ -195,7 +195,7 @@ class _Checkpoint:
         return content_of(plain, (self._read_whole(sources, shard) if sources else {}).get)
 
     def _read_optimizer(self, name: str, saved: OptimizerMetadata) -> dict[str, Any]:
-        if len(self._manifests) > 1:
+        if self._placement.main.num_shards > 1:
             raise ConfigError(
                 f"the state of {name} is divided among the ranks, and cannot be exported: save it "
                 "in the script, as without resilient"
@@ -220,7 +220,10 @@ class _Checkpoint:
         """Return the content of an object that may differ between the ranks; see plain.py."""
         rank, *_ = self._placement.owners.get(name, (0,))
         records = [record_of(its.record) for its in self._metadata]
-        shard = next((i for i, its in enumerate(records) if its.rank == rank), 0)
+        shards = [shard for shard, record in enumerate(records) if record.rank == rank] or [0]
+        shard = next(
+            (i for i in shards if name in map(object_of, self._metadata[i].fields)), shards[0]
+        )
         record = records[shard]
         if record.rank != rank and (saved := read_record(self._path, self._index, rank)):
             record = record_of(saved)

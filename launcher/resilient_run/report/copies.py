@@ -123,7 +123,7 @@ def _setbacks(
     for fault, place, victim in _faults(plan):
         if _step_left(live, victim) >= 0:
             setbacks[fault] = "no step is lost"
-        elif _step_left(sealed, victim) >= 0:  # a restore needs the seals of the survivors, too
+        elif _step_left([*sealed, *live], victim) >= 0:
             setbacks[fault] = "no step is lost, except during the optimizer step"
         else:
             setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})

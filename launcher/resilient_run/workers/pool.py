@@ -1048,9 +1048,9 @@ class WorkerPool:
         workers = [member.worker for member in self._local_members(plan)]
         readings = [self.processes[its].page.read() for its in workers if its in self.processes]
         labels = [
-            StateCopy(its.step, "live", its.generation, its.shard, its.num_shards)
-            for its in readings
-            if its.num_shards
+            StateCopy(reading.step, "live", reading.generation, shard, reading.num_shards)
+            for reading in readings
+            for shard in reading.shards
         ]
         records = self._arenas.records().values()
         labels += [its.label for its in records if its.is_sealed]

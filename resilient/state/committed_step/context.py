@@ -15,7 +15,7 @@ from resilient.state.copies.arena import Arena
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.gather import Combine, gather_words, maxima, reduce_words
-from resilient.state.manifest import Placement
+from resilient.state.moving.holders import ShardMap, whole
 from resilient.state.moving.restore import RankOptions
 from resilient.state.verdict import Verdict
 
@@ -41,8 +41,9 @@ class RankContext:
             group must not outlive its generation.
         node, rack: see `wire.Start`.
         options: of each rank.
-        places: the node and the shard of each rank.
-        has_replicas: another rank has the shard of this one.
+        shard_map: the holders of each shard.
+        places: the node and the shards of each rank.
+        lone_shard: the shard that no other rank than this one holds, or None.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         probation_end: see `Probation.end_step`. It is 0 without a probation.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
@@ -68,8 +69,9 @@ class RankContext:
     rack: int = 0
     group: Callable[[], Any] = _nothing
     options: Sequence[RankOptions] = ()
-    places: Sequence[tuple[int, int]] = ()
-    has_replicas: bool = False
+    shard_map: ShardMap = whole((1, 1, 1), 1, {})  # noqa: RUF009
+    places: Sequence[tuple[int, tuple[int, ...]]] = ()
+    lone_shard: int | None = 0
     is_mostly_frozen: bool = False
     probation_end: int = 0
     verdict: Verdict | None = None
@@ -106,10 +108,12 @@ class RankContext:
         self.needs_first_weights = any(its.needs_first_weights for its in options)
         self.verify_every = max(its.verify_every for its in options)
 
-    def divide(self, placement: Placement, shards: Sequence[int]) -> None:
-        """Note the shard of each rank."""
-        self.places = [(its.node, shard) for its, shard in zip(self.options, shards, strict=True)]
-        self.has_replicas = shards.count(placement.shard) > 1
+    def divide(self, shard_map: ShardMap) -> None:
+        """Note the shards of each rank."""
+        self.shard_map, nodes = shard_map, [options.node for options in self.options]
+        self.places = [(node, shard_map.shards_of(rank)) for rank, node in enumerate(nodes)]
+        own = shard_map.shards_of(self.rank)
+        self.lone_shard = next((one for one in own if len(shard_map.holders[one]) == 1), None)
 
     def peers(self) -> Any:
         """Return the process group of all ranks, or None if this rank is alone."""
@@ -146,7 +150,7 @@ class RankContext:
         not need them.
         """
         is_unfit = self.local_group is not None or self.verify_every or self.is_mostly_frozen
-        return self.arena is not None and not (self.has_replicas or is_unfit)
+        return self.arena is not None and self.lone_shard is not None and not is_unfit
 
     def unseal(self) -> None:
         """Note that the arena no longer has a committed step."""

@@ -59,7 +59,7 @@ class DiskSaver:
         self._memory = memory
         self._sources = sources
         self._poison = poison
-        self._writes = False  # this rank writes its shard of each checkpoint
+        self._shards: list[int] = []  # those that this rank writes, in this order
         self._publishes = False  # this rank publishes the complete checkpoints
 
     def enter(self, resume_point: ResumePoint) -> None:
@@ -68,9 +68,10 @@ class DiskSaver:
         The first rank of each shard writes it. Call `RankContext.divide` first.
         """
         context = self._context
-        shards = [shard for _, shard in context.places]
-        self._writes = context.rank == shards.index(shards[context.rank])
-        self._publishes = context.rank == shards.index(0)
+        holders, own = context.shard_map.holders, context.shard_map.shards_of(context.rank)
+        # Shard 0 comes last, because the publisher waits for all other shards.
+        self._shards = [shard for shard in reversed(own) if holders[shard][0] == context.rank]
+        self._publishes = 0 in self._shards
         if (directory := context.checkpoint_directory) is None:
             return
         if resume_point.kind is ResumeKind.MEMORY:
@@ -101,7 +102,7 @@ class DiskSaver:
 
     def _is_writing(self) -> bool:
         checkpoints = self._context.memory_checkpoints
-        return self._writes and checkpoints is not None and checkpoints.is_writing_to_disk()
+        return bool(self._shards) and checkpoints is not None and checkpoints.is_writing_to_disk()
 
     def persist(
         self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0, waits: bool = False
@@ -122,20 +123,19 @@ class DiskSaver:
         request = DiskRequest(
             directory,
             context.world_size,
-            live.placement.shard,
-            live.placement.num_shards,
+            num_shards=live.placement.num_shards,
             attempt=str(live.placement.generation),
             keep=keep,
             keep_every=keep_every,
             num_sections=live.rank_state.num_sections,
         )
         live.rank_state.leave_in_background(checkpoint_writer, directory, step)
-        if waits:
-            if self._writes:
-                self._write_without_copy(request, step)
-        elif self._writes:
-            if not self._memory.copy(step, request) and live.has_step(step):
-                self._write_without_copy(request, step)
+        requests = [request._replace(shard=shard) for shard in self._shards]
+        if waits or requests:
+            copied = () if waits else self._memory.copy(step, requests)
+            for request in requests:
+                if request.shard not in copied and (waits or live.has_step(step)):
+                    self._write_without_copy(request, step)
         elif live.placement.num_shards == 1:
             self._memory.copy(step)
         else:
@@ -194,7 +194,7 @@ class DiskSaver:
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
         with self._waiting_for_storage():
-            part = self._live.part_to_store(step)
+            part = self._live.part_to_store(step, request.shard)
             if not self._live.look():
                 problem = f"checkpoint of step {step} was not written: the script has changed it"
             elif poison := self._poison.of_copy(part).poison():

@@ -10,6 +10,7 @@ While the host does not know the verdict of a step, the commit before stays, too
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
 from operator import is_, itemgetter
@@ -34,11 +35,11 @@ from resilient.state.objects.optimizers import DeviceNumbers, undivided_values
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import derived_checksums
 from resilient.state.owners import object_of
-from resilient.state.parts import Part, as_part
-from resilient.state.small_state.open_record import OpenRecord, OpenSnapshot
+from resilient.state.parts import Part, as_part, in_component
+from resilient.state.small_state.open_record import TAIL, OpenRecord, OpenSnapshot
 from resilient.state.small_state.rank_state import RankSnapshot, RankState, is_comparison_due
 from resilient.state.small_state.record import num_sections_in, with_digest
-from resilient.state.snapshot import BufferCopies, StateSnapshot, Tensors, local_of
+from resilient.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.verdict import Verdict
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.interception import plain_storage
@@ -65,7 +66,8 @@ class LiveState:
 
     Attributes:
         committed: the last committed step, which is kept between two generations, or None.
-        placement: the placement of the state with which this process has trained last.
+        placements: those of the shards with which this process has trained last. The main shard
+            comes first.
         rank_state: the small state of this rank.
         registry: the objects of the current generation. It is None between two generations.
         num_commits: in the current generation.
@@ -75,7 +77,7 @@ class LiveState:
     def __init__(self, context: RankContext, rank_state: RankState) -> None:
         self._context = context
         self.committed: CommittedState | None = None
-        self.placement = Placement()
+        self.placements: tuple[Placement, ...] = (Placement(),)
         self.rank_state = rank_state
         self.known_writes = KnownWrites()
         self.frozen = FrozenParameters()
@@ -93,9 +95,11 @@ class LiveState:
         self._state_sources: list[Tensors] = []  # of each optimizer
         self._entries: Mapping[str, Entry] = {}
 
-    def adopt(self, registry: ProtectedObjects, placement: Placement, step: int) -> None:
+    def adopt(
+        self, registry: ProtectedObjects, placements: tuple[Placement, ...], step: int
+    ) -> None:
         """Begin to keep the objects, which now have the state of the resume point."""
-        self.registry, self.placement, self.num_commits = registry, placement, 0
+        self.registry, self.placements, self.num_commits = registry, placements, 0
         self._context.old_group = self._context.local_group
         self._open, self.withheld_step = None, -1
         self._late_writes = LateWrites(registry, self.known_writes)
@@ -111,6 +115,11 @@ class LiveState:
         self._late_writes = None
 
     # ------------------------------------------------------------ the committed step
+
+    @property
+    def placement(self) -> Placement:
+        """The placement of the main shard, which also has all facts about the whole state."""
+        return self.placements[0]
 
     @property
     def keeps_copy(self) -> bool:
@@ -142,26 +151,44 @@ class LiveState:
             )
         return self.committed.snapshot
 
-    def part(self, step: int) -> Part:
-        """Return the state with which this process has trained, as a part; see `snapshot`."""
-        return self.part_of(self.snapshot(step))
+    def part_of(self, snapshot: StateSnapshot, shard: int) -> Part:
+        """Return one of the shards in a snapshot of this process as a part."""
+        manifest = self.manifest_of(shard)
+        part = as_part(self.share_of(snapshot, shard), manifest)
+        if manifest.placement.is_main:
+            return part.of_component()
+        # The values of the other objects stay, because the scan for poison needs one of them.
+        own = part.of_component()
+        return own._replace(metadata=structs.replace(own.metadata, objects=part.metadata.objects))
 
-    def part_of(self, snapshot: StateSnapshot) -> Part:
-        """Return a snapshot of this process as a part."""
-        return as_part(snapshot, self.manifest)
+    def share_of(self, snapshot: StateSnapshot, shard: int) -> StateSnapshot:
+        """Return a snapshot of this process with only the tensors of one of its shards."""
+        if len(self.placements) == 1:
+            return snapshot
+        belongs = in_component(self.manifest_of(shard).placement, snapshot.entries)
+        tensors: dict[str, Any] = {
+            kind: {k: one for k, one in snapshot.of_kind(kind).items() if k == TAIL or belongs(k)}
+            for kind in KINDS
+        }
+        return dataclasses.replace(snapshot, **tensors)
 
-    @property
-    def manifest(self) -> Manifest:
-        """The manifest of each part of this process, without the step and the entries."""
-        return structs.replace(self._names, placement=self.placement)
+    def manifest_of(self, shard: int) -> Manifest:
+        """Return the manifest of a shard of this process, without the step and the entries."""
+        placement = next(placement for placement in self.placements if placement.shard == shard)
+        return structs.replace(self._names, placement=placement)
 
-    def label_of(self, snapshot: StateSnapshot, source: SourceName) -> StateCopy:
-        """Return the label of a snapshot of this process."""
-        return self.placement.state_copy(snapshot.step, source, num_sections_in(snapshot.metadata))
+    def labels_of(self, snapshot: StateSnapshot, source: SourceName) -> dict[int, StateCopy]:
+        """Return the label of each shard in a snapshot of this process."""
+        version = snapshot.step, source, num_sections_in(snapshot.metadata)
+        return {placement.shard: placement.state_copy(*version) for placement in self.placements}
 
-    def part_to_store(self, step: int) -> Part:
-        """Return `part` for a checkpoint, which keeps the frozen parameters apart."""
-        return self.frozen.identify(self.part(step))
+    def part_to_store(self, step: int, shard: int) -> Part:
+        """Return a shard for a checkpoint, which keeps the frozen parameters apart.
+
+        Raises:
+            CheckpointMissing: this process does not have the step.
+        """
+        return self.frozen.identify(self.part_of(self.snapshot(step), shard))
 
     def tensors(self) -> Tensors:
         """Return the parameters and the optimizer state with which the script trains."""
@@ -354,7 +381,7 @@ class LiveState:
     @property
     def takes_digests(self) -> bool:
         """Whether the job has replicas, and nothing else looks after their differences."""
-        has_replicas = self.placement.num_shards < self._context.world_size
+        has_replicas = self.placement.main.num_shards < self._context.world_size
         return has_replicas and not (self.keeps_copy or self._context.verify_every)
 
     def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> OpenRecord:
@@ -367,7 +394,10 @@ class LiveState:
         record, metadata = snapshot.record, snapshot.known
         if not self.takes_digests:
             return record
-        large = self.rank_state.large_buffers() | of_rank.tensors
+        owned = self.placement.owned_names
+        large = self.rank_state.large_buffers(owned)
+        large |= {key: one for key, one in of_rank.tensors.items() if object_of(key) not in owned}
+        fields = {key: one for key, one in metadata.fields.items() if object_of(key) not in owned}
         optimizers = sorted(metadata.optimizers.items())
         groups = [group.hyperparameters for _, saved in optimizers for group in saved.groups]
         names = {*self.registry.schedulers, *self.registry.declared} if self.registry else set()
@@ -378,8 +408,8 @@ class LiveState:
             item for _, saved in optimizers for item in sorted(saved.state.items()) if item[1]
         ]
         states += sorted(undivided_values(metadata).items())
-        values = encode([metadata.fields, groups, objects, states])
-        sums = [*state.watch.digests(), *(WriteWatch(large).digests() if large else ())]
+        values = encode([fields, groups, objects, states])
+        sums = [*state.watch.digests(owned), *(WriteWatch(large).digests() if large else ())]
         numbers = [node[-1] for *_, node in sorted(record.draft.numbers, key=itemgetter(0))]
         pieces = [hash_of(values), *map(bytes_or_hole, sums), *numbers]
         draft = with_digest(record.draft, snapshot.step, pieces)
@@ -427,7 +457,8 @@ class LiveState:
         self.committed = self.read(step, of_rank)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
         if self._context.page is not None:
-            self._context.page.set_shard(self.placement.shard, self.placement.num_shards)
+            shards = [placement.shard for placement in self.placements]
+            self._context.page.set_shards(shards, self.placement.num_shards)
         return self.committed
 
     def read(self, step: int, of_rank: RankSnapshot, *, is_apart: bool = False) -> CommittedState:

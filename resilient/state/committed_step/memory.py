@@ -6,7 +6,7 @@ copies/memory_checkpoint.py has the slots, the interval, and the thread that cop
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from resilient.protocol.model import ResumePoint
@@ -172,65 +172,82 @@ class MemorySaver:
         while any(context.reduce([checkpoints.is_sending()])):
             context.progress()
             time.sleep(_POLL_S)
-        is_here = live.label_of(live.committed.snapshot, "memory") in checkpoints.labels()
+        labels = live.labels_of(live.committed.snapshot, "memory").values()
+        is_here = set(labels).issubset(checkpoints.labels())
         return not any(context.reduce([not is_here]))
 
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
     ) -> bool:
         """Begin a memory checkpoint if all ranks are ready, and return whether they are."""
-        words = checkpoints.report(committed.step, estimate_bytes(committed.snapshot))
+        live, snapshot = self._live, committed.snapshot
+        shards = [placement.shard for placement in live.placements]
+        sizes = {shard: estimate_bytes(live.share_of(snapshot, shard)) for shard in shards}
+        words = checkpoints.report(committed.step, sizes)
         of_all = Readiness(*self._context.reduce(words, Readiness.combine))
         begins = checkpoints.agree(committed.step, of_all, is_extra=is_extra)
         # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
         # another step could displace the copy of that step.
         if begins and committed.step % (self._context.verify_every or 1) == 0:
             self._agreed_step = committed.step
-            gate = None
-            if self._live.is_provisional and checkpoints.can_write:
+            gates = {}
+            if live.is_provisional and checkpoints.can_write:
                 # The device still works, so queuing a kernel for each tensor costs nothing now.
-                gate = self._poison.of_copy(self._live.part_of(committed.snapshot))
+                for shard in checkpoints.shards:
+                    gates[shard] = self._poison.of_copy(live.part_of(snapshot, shard))
             self._context.settle()  # a wait for the device takes processor time, but is no cost
             began_s = time.thread_time()
-            self.copy(committed.step, gate=gate)
+            self.copy(committed.step, gates=gates)
             checkpoints.training_thread_s = time.thread_time() - began_s
         return begins
 
     def copy(
-        self, step: int, request: DiskRequest | None = None, *, gate: CopyCheck | None = None
-    ) -> bool:
+        self,
+        step: int,
+        requests: Sequence[DiskRequest] = (),
+        *,
+        gates: Mapping[int, CopyCheck] | None = None,
+    ) -> list[int]:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
         Only one rank of each node writes a shard. Every rank keeps its own small state.
 
         Args:
-            request: have the writer process write the copy to disk.
-            gate: the scan of this step, if it has begun already.
+            requests: copy only their shards, and have the writer process write them to disk.
+            gates: the scans of the shards that have begun already.
 
         Returns:
-            Whether this rank has begun a copy.
+            The shards of which this rank has begun a copy.
         """
         live = self._live
         checkpoints = self._context.memory_checkpoints
         if checkpoints is None:
-            return False
+            return []
         is_sharded = live.placement.num_shards > 1
-        if is_sharded and request is None:
+        if is_sharded and not requests:
             self._newest_step = -1  # a copy for the disk has a slot of its own; see `ShardSlots`
         is_new = self.store_record(step)
-        is_wanted = request or (is_new and checkpoints.can_write)
+        is_wanted = requests or (is_new and checkpoints.can_write)
         if not is_wanted or live.committed is None or not live.has_step(step):
-            return False
+            return []
         # A rank stores only one record for each step, and the first copy of the shards needs it. So
         # a copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
-        label = live.label_of(live.snapshot(step), "memory")
-        part = live.part_to_store(step)
-        gate = gate or self._poison.of_copy(part)
-        watch = live.committed.watch
-        has_begun = checkpoints.begin(label, part, request, watch=watch, is_kept=is_kept, gate=gate)
+        labels, watch, begun = (
+            live.labels_of(live.snapshot(step), "memory"),
+            live.committed.watch,
+            [],
+        )
+        by_shard = {request.shard: request for request in requests}
+        for shard in by_shard or checkpoints.shards:
+            part, request = live.part_to_store(step, shard), by_shard.get(shard)
+            gate = (gates or {}).get(shard) or self._poison.of_copy(part)
+            if checkpoints.begin(
+                labels[shard], part, request, watch=watch, is_kept=is_kept, gate=gate
+            ):
+                begun.append(shard)
         self._wait_if_written_early(step)
-        return has_begun
+        return begun
 
     def store_record(self, step: int) -> bool:
         """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""

@@ -1,6 +1,8 @@
-"""Finds out whether the ranks have the same state, so that each of them can replace another one.
+"""Finds out whether the holders of a shard are equal, so that each of them can replace another one.
 
-If they do not, the state of each rank becomes a shard; see rank_shards.py.
+If they are not, the state is divided again; see moving/holders.py. Large objects of only some ranks
+become a component of their own. The parameters of a common component return to the main one. After
+any other difference, the state of each rank becomes a shard; see rank_shards.py.
 
 The ranks compare their tensors only from time to time, and a script may let them differ in any
 step. So each commit puts a *digest* of these tensors into the record of its rank, which outlives
@@ -23,15 +25,17 @@ from resilient.state.committed_step.disk import DiskSaver
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import digest_of, with_checksums
-from resilient.state.gather import gather, gather_words
+from resilient.state.fingerprint import checksums_of, digest_of, with_checksums
+from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.manifest import StateDivision
-from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving import holders, rank_shards, shard_checks
+from resilient.state.moving.holders import ShardMap
 from resilient.state.moving.restore import Restoration
-from resilient.state.moving.sharding import divide
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
+from resilient.state.parts import in_component
+from resilient.state.small_state.buffers import PREFIX
 from resilient.state.small_state.record import StateDigest
 from resilient.state.snapshot import StateSnapshot
 
@@ -75,13 +79,16 @@ class Replicas:
     def release(self) -> None:
         self._unused, self.must_compare = None, False
 
+    @property
+    def _is_whole(self) -> bool:
+        """Whether each rank is taken to have all of the main component."""
+        return self._live.placement.main.division is StateDivision.WHOLE
+
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
         """Compare the ranks in the next step if the restored one had no replicas that could
         differ."""
-        is_whole = not self._live.placement.sharding_id
-        self.must_compare = (
-            restoration.had_no_replicas and self._context.world_size > 1 and is_whole
-        )
+        has_peers = self._context.world_size > 1
+        self.must_compare = restoration.had_no_replicas and has_peers and self._is_whole
         if self.must_compare or self._live.placement.was_resized:
             self._unused = rank_shards.UnusedStates(registry)
 
@@ -95,7 +102,9 @@ class Replicas:
         if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
             return
         is_restored = point.step > 0 and point.kind is not ResumeKind.INITIAL
-        own = live.rank_state.restored_digests() if is_restored else []
+        records = live.rank_state.restored_digests() if is_restored else []
+        first_step = live.placement.divided_step + 1  # earlier digests cover other components
+        own = [tuple(one for one in digests if one.step >= first_step) for digests in records]
         is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
         data = encode(_DigestReport(self.suspect_step, is_live, live.placement.shard, own))
         reports = [decode(other, _DigestReport) for other in set(gather(data, group))]
@@ -106,7 +115,7 @@ class Replicas:
         if not any(map(_differ, by_shard.values())):
             return
         text = f"the replicas have begun to differ shortly before step {point.step}"
-        can_return = self._memory.is_on and not live.placement.sharding_id
+        can_return = self._memory.is_on and self._is_whole
         can_return &= all(report.is_live for report in reports)
         if can_return and self.suspect_step < point.step:
             self.suspect_step, live.committed.is_dirty = point.step, True
@@ -122,7 +131,7 @@ class Replicas:
         """Return whether the committed step differs between ranks that could become shards.
         Collective, if they could."""
         live = self._live
-        if live.placement.sharding_id or not live.takes_digests:
+        if not self._is_whole or not live.takes_digests:
             return False
         self._context.settle()
         own = live.rank_state.digests[-1].value if live.rank_state.digests else 0
@@ -131,7 +140,7 @@ class Replicas:
 
     def drop_unused(self) -> None:
         """Free the optimizer state that only other ranks need; see `UnusedStates`."""
-        if self._unused is not None and self._live.placement.sharding_id:
+        if self._unused is not None and not self._is_whole:
             self._unused.drop()
 
     def check_mesh(self, snapshot: StateSnapshot) -> None:
@@ -141,7 +150,7 @@ class Replicas:
         if registry is None or not placement.has_mesh:
             return
         # The large values of an owner are in its shard, unless a replica could replace it.
-        own = () if self._context.has_replicas else placement.owners
+        own = placement.owners if self._context.lone_shard == placement.shard else ()
         others = snapshot.others.items()
         shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
@@ -160,17 +169,18 @@ class Replicas:
                 self._context.note(line)
 
     def compare_owners(self) -> None:
-        """Make the state of each rank a shard now, if the restore has given an owner large state
-        that no other rank could give. Collective."""
+        """Divide the state again now, if the restore has given an owner large state that no other
+        rank could give. Collective."""
         live = self._live
         is_initial = self._context.resume_point.kind is ResumeKind.INITIAL
-        if is_initial or live.placement.sharding_id or not live.placement.owners:
+        small = live.placement.owners.keys() - live.placement.owned_names
+        if is_initial or not self._is_whole or not small:
             return
         must_compare = self.must_compare
         self.must_compare, unused = False, self._unused
         self.compare_tensors(has_ddp=True)
         self.compare_ranks()
-        if not live.placement.sharding_id:
+        if self._is_whole:
             self.must_compare, self._unused = must_compare, unused
 
     def compare_ranks(self) -> None:
@@ -192,13 +202,18 @@ class Replicas:
             shard_checks.check_declared(registry, self._context.peers())
 
     def _keep_apart(self, key: str) -> None:
-        """Give each rank a shard, because a large value differs between the ranks. Collective."""
+        """Give a large value that differs between the ranks its own shards. Collective."""
         context, live = self._context, self._live
         placement, registry = live.placement, live.registry
-        if registry is None or live.committed is None or placement.num_shards == context.world_size:
+        name = object_of(key.removeprefix(PREFIX))
+        is_apart = placement.main.num_shards == context.world_size or name in placement.owned_names
+        if registry is None or live.committed is None or is_apart:
             return
-        if not (placement.is_cut or live.keeps_copy or context.verify_every):
-            self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
+        if self._is_whole and not (live.keeps_copy or context.verify_every):
+            if name in placement.owners:
+                self._set_owned({*placement.owned_names, name})
+            else:
+                self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
                 raise _unshardable(object_of(key))
@@ -223,7 +238,10 @@ class Replicas:
         live = self._live
         registry, committed, group = live.registry, live.committed, self._context.peers()
         is_first, self.must_compare = self.must_compare, False
-        if live.placement.sharding_id or registry is None or committed is None or group is None:
+        if registry is None or committed is None or group is None:
+            return
+        if not self._is_whole:
+            self._compare_common(registry)
             return
         if live.keeps_copy:
             if names := registry.of_some.intersection(map(object_of, registry.parameters)):
@@ -233,30 +251,79 @@ class Replicas:
             return  # a difference is then a fault of the hardware, which the verifier finds
         unused, self._unused = self._unused, None
         is_first, is_start = is_first or committed.step == 0, live.has_step(0)
+        owned = set() if self._context.verify_every else self._find_owned(registry)
         line = rank_shards.find_difference(
-            registry, group, unused, is_first=is_first, is_start=is_start, has_ddp=has_ddp
+            registry, group, unused, owned, is_first=is_first, is_start=is_start, has_ddp=has_ddp
         )
         if line:
             self._become_shards(line, unused)
+        elif owned.difference(live.placement.owned_names):
+            self._set_owned(owned)
+
+    def _find_owned(self, registry: ProtectedObjects) -> set[str]:
+        """Return the objects of some ranks that do not fit into their records. Collective."""
+        placement = self._live.placement
+        found = set(placement.owned_names)
+        if small := placement.owners.keys() - found:
+            own = small.intersection(map(object_of, [*registry.parameters, *registry.extra_states]))
+            (of_ranks,) = gather_distinct([encode(sorted(own))], self._context.peers())
+            found.update(*(decode(data, list[str]) for data in set(of_ranks)))
+        return found
+
+    def _compare_common(self, registry: ProtectedObjects) -> None:
+        """Give up the common components if their holders differ. Collective.
+
+        An optimizer may keep the state of a parameter on only one of its ranks, for example.
+        """
+        context, placements = self._context, self._live.placements
+        if not any(component.is_common for component in placements[0].components):
+            return
+        state, digests = registry.read_tensors(), {}
+        for placement in (one for one in placements if one.component.is_common):
+            belongs = in_component(placement, state.entries)
+            tensors = {key: one for key, one in state.tensors().items() if belongs(key)}
+            digests[placement.shard] = digest_of(encode(sorted(checksums_of(tensors).items())))
+        (of_ranks,) = gather_distinct([encode(digests)], context.peers())
+        variants = {pair for data in set(of_ranks) for pair in decode(data, dict[int, int]).items()}
+        if len(variants) > len(dict(variants)):
+            self._divide_again(context.shard_map.without_common())
+
+    def _set_owned(self, names: set[str]) -> None:
+        """Give these objects of some ranks a component of their own, and say so. Collective."""
+        context, placement = self._context, self._live.placement
+        owners = {name: placement.owners[name] for name in names}
+        if context.rank == 0:
+            context.note(
+                f"only some ranks have {min(names.difference(placement.owned_names))}, so it has "
+                "no replica. If such a rank is lost with its memory, the job repeats the steps "
+                "since its newest memory checkpoint. To avoid this, keep it on all ranks"
+            )
+        self._divide_again(holders.whole(placement.mesh, context.world_size, owners))
 
     def _become_shards(self, line: str, unused: rank_shards.UnusedStates | None) -> None:
         """Make the state of each rank a shard, and say so with this line. Collective."""
-        context, live = self._context, self._live
-        assert live.committed is not None
-        size, step, group = context.world_size, live.committed.step, context.peers()
+        context = self._context
         self._unused = unused or self._unused
-        placement = divide(live.placement, StateDivision.BY_RANK, range(size), context.rank)
-        placement = msgspec.structs.replace(placement, was_resized=self._unused is not None)
-        if (checkpoints := context.memory_checkpoints) and not context.withholds(step):
-            checkpoints.erase_unsharded()  # they would give all ranks the state of one
-        live.placement = placement
-        context.divide(placement, range(size))
-        self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
-        # If the step in progress has overwritten the committed one, the copies begin after it.
-        (first,) = max(gather_words([step if live.has_step(step) else step + 1], group))
-        self._memory.enter(placement.generation, first)
         if context.rank == 0:
             context.note(line)
+        shard_map = holders.by_rank(self._live.placement.mesh, context.world_size)
+        self._divide_again(shard_map, was_resized=self._unused is not None)
+
+    def _divide_again(self, shard_map: ShardMap, *, was_resized: bool = False) -> None:
+        """Continue with other shards, and begin their checkpoints. Collective."""
+        context, live = self._context, self._live
+        assert live.committed is not None
+        step, old = live.committed.step, live.placement
+        if (checkpoints := context.memory_checkpoints) and not context.withholds(step):
+            checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
+        context.unseal()
+        place = msgspec.structs.replace(old, was_resized=was_resized, divided_step=step)
+        live.placements = shard_map.placements(place, context.rank)
+        context.divide(shard_map)
+        self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
+        # If the step in progress has overwritten the committed one, the copies begin after it.
+        (first,) = max(gather_words([step if live.has_step(step) else step + 1], context.peers()))
+        self._memory.enter(place.generation, first)
         self._memory.checkpoint()
 
 

@@ -22,6 +22,7 @@ from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.replay import Replay
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.protectable import Replicated
+from resilient.state.parts import as_part
 from resilient.state.small_state.record import with_values_of
 from resilient.state.snapshot import StateSnapshot, Tensors
 
@@ -97,7 +98,7 @@ class KeptResult:
         return CommittedState(snapshot, state.watch)
 
     def _copy_parameters(self, snapshot: StateSnapshot) -> Tensors:
-        part = self._live.part_of(snapshot).select(snapshot.parameters.__contains__)
+        part = as_part(snapshot).select(snapshot.parameters.__contains__)
         fd, image = self._context.holder.write(ImageKind.RESULT, [part], self._context.progress)
         try:
             return image.open(fd)[0].tensors

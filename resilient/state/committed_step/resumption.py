@@ -81,7 +81,7 @@ class Resumption:
         link = Link(None) if group is None else Link.of(group)
         link = link._replace(confirm=confirm, progress=context.progress)
         is_initial, on_disk = point.kind is ResumeKind.INITIAL, self._placement_on_disk()
-        if on_disk and on_disk.division is StateDivision.FIXED and not registry.shards:
+        if on_disk and on_disk.main.division is StateDivision.FIXED and not registry.shards:
             raise ConfigError(OTHER_DIVISION)
         old_id = None if is_initial else (on_disk or point).sharding_id
         if point.kind is not ResumeKind.MEMORY:
@@ -106,7 +106,7 @@ class Resumption:
         restoration.describe(options, holdings)
         self._sweep()
         context.agree(restoration.options)
-        context.divide(restoration.placement, restoration.shards)
+        context.divide(restoration.shard_map)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)
         self._memory.enter(place.generation, point.step)
@@ -216,7 +216,9 @@ class Resumption:
 
     def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
         """Return a part of another script with the objects that this script protects."""
-        part, changes = registry.fit_objects(read())
+        if not (part := read()).manifest.placement.is_main:
+            return part
+        part, changes = registry.fit_objects(part)
         self._changes.note(changes)
         return part
 

@@ -4,8 +4,8 @@ The arena is unsealed before the optimizer step, and sealed at the commit. If a 
 between, its state comes from a memory checkpoint. copies/arena.py has the memory and the checksums.
 A gated step leaves the old seal, because the GPU may be far from its update, or may withhold it.
 
-A rank with a replica seals nothing. It may lose this replica later, when the job shrinks or when
-the states turn out to differ. Its tensors then enter the arena, and they leave it if it gets one.
+Only a shard without a replica is sealed. A shard may lose its replica later, when the job shrinks
+or when the states turn out to differ. Its tensors then enter the arena.
 """
 
 from __future__ import annotations
@@ -39,14 +39,15 @@ class Sealing:
             return
         if live.num_commits == 1:  # all ranks have restored their shards
             arena.sweep(lambda label: label.generation >= live.placement.generation)
-        if not context.trains_in_arena:
-            arena.leave()
-            return
         # After an early write, the checksum would be wrong for most of each step. The first steps
         # show whether there are such writes.
         is_useful = committed.step >= FIRST_STEPS and not live.known_writes.early
-        is_useful &= not context.withholds(committed.step)
-        if is_useful and not self._result.is_kept and self._num_failures <= FIRST_STEPS:
+        is_useful &= not context.withholds(committed.step) and not self._result.is_kept
+        if not context.trains_in_arena:
+            committed.is_sealed = is_useful and context.lone_shard is None
+            arena.leave()
+            return
+        if is_useful and self._num_failures <= FIRST_STEPS:
             try:
                 self._seal(arena, committed)
                 return
@@ -55,10 +56,12 @@ class Sealing:
         arena.unseal()
 
     def _seal(self, arena: Arena, committed: CommittedState) -> None:
-        live, snapshot = self._live, without_waiting(committed.snapshot)
-        label, verdict = live.label_of(snapshot, "arena"), self._context.verdict
+        live, shard = self._live, self._context.lone_shard
+        assert shard is not None
+        snapshot = live.share_of(without_waiting(committed.snapshot), shard)
+        label, verdict = live.labels_of(snapshot, "arena")[shard], self._context.verdict
         with unobserved(), torch.inference_mode(False), torch.no_grad():
-            arena.seal(label, snapshot, committed.watch, live.manifest, verdict)
+            arena.seal(label, snapshot, committed.watch, live.manifest_of(shard), verdict)
         committed.is_sealed, self._num_failures = True, 0
 
     def _fail(self, error: Exception) -> None:

@@ -47,7 +47,7 @@ class OwnPart:
         return list(self._states())
 
     def open(self, label: StateCopy) -> Part:
-        return self._live.part_of(self._states()[label].snapshot)
+        return self._live.part_of(self._states()[label].snapshot, label.shard)
 
     def look(self) -> None:
         """Give up each state that has not the bits of its commit. The script may have run."""
@@ -59,9 +59,10 @@ class OwnPart:
         states: dict[SourceName, CommittedState | None]
         states = {"live": live.committed, "prepared": self._sections.prepared()}
         return {
-            live.label_of(state.snapshot, name): state
+            label: state
             for name, state in states.items()
             if state and not state.is_dirty
+            for label in live.labels_of(state.snapshot, name).values()
         }
 
 
@@ -136,17 +137,17 @@ class Sources:
         return holdings
 
     def parts(self, *, trusts_arena: bool = False) -> list[Part]:
-        """Return the borrowed parts and then the own one, which would end with this process.
+        """Return the borrowed parts and then the own ones, which would end with this process.
 
         Args:
-            trusts_arena: leave the own shard out if it outlives this process in the arena.
+            trusts_arena: leave out the own shard that outlives this process in the arena.
         """
         self._own.look()
         arena, is_shard = self._context.arena, self._live.placement.num_shards > 1
+        labels = [label for label in self._own.labels() if label.is_live]
         if trusts_arena and is_shard and arena is not None and arena.is_sealed():
-            return list(self.borrowed)
-        own = [self._own.open(label) for label in self._own.labels() if label.is_live]
-        return [*self.borrowed, *own]
+            labels = [label for label in labels if label.shard != self._context.lone_shard]
+        return [*self.borrowed, *map(self._own.open, labels)]
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""

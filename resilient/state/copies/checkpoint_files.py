@@ -33,7 +33,7 @@ INDEX = "index.json"
 METADATA = "metadata"
 """The directory with the values that are not tensors. Other tools need not open its files."""
 
-FORMAT_VERSION = 5
+FORMAT_VERSION = 6
 STEP_DIR = re.compile(r"step-(\d{8,})")
 UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30

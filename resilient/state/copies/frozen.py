@@ -45,7 +45,7 @@ class FrozenParameters:
         self._changed |= {
             name for name, entry in old.keys() & new if old[name, entry] != sums[name]
         }
-        self._checksums = new
+        self._checksums |= new
         frozen = [(name, entries[name], sums[name]) for name in sorted(untrained - self._changed)]
         place = manifest.placement.shard, manifest.placement.is_leading  # they affect the header
         thawed = {

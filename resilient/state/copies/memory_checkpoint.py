@@ -34,10 +34,10 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import wraps
 from itertools import starmap
-from typing import Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 
 import torch
 from msgspec.structs import astuple, replace
@@ -158,78 +158,102 @@ class Readiness(NamedTuple):
         )
 
 
+Places: TypeAlias = Sequence[tuple[int, Sequence[int]]]
+"""The node and the shards of each rank. A node is given by its position in `Plan.ring`."""
+
+
+class CopyTask(NamedTuple):
+    """A shard that a rank copies for its node.
+
+    Attributes:
+        pair: the position of the shard among the shards of the node.
+        own, disk: the slots to which the rank copies; see `ShardSlots`.
+        sends: the shard is sent to the next node.
+    """
+
+    pair: int
+    own: range
+    disk: range
+    sends: bool
+
+
 class CopyRole(NamedTuple):
     """The part that a rank plays in the memory checkpoints of a generation.
 
     Attributes:
-        pair: the position of the rank's shard among the shards of its node. None: another rank
-            copies this shard.
+        tasks: by shard. Other ranks of the node copy the other shards of this rank.
         num_pairs: the number of shards on its node.
-        own, disk: the slots to which the rank copies; see `ShardSlots`.
         used: all slots that its node uses.
         is_needed: a single fault would lose a shard without these checkpoints.
         has_replicas: each shard has a replica that a single fault would spare.
         has_peers: some node sends a shard to the next one.
-        sends: the shard of this rank is sent.
     """
 
-    pair: int | None = None
+    tasks: Mapping[int, CopyTask] = {}
     num_pairs: int = 1
-    own: range = range(0)
-    disk: range = range(0)
     used: frozenset[int] = frozenset()
     is_sharded: bool = False
     is_needed: bool = False
     has_replicas: bool = False
     has_peers: bool = False
-    sends: bool = False
+
+    @property
+    def leads(self) -> bool:
+        """Whether the rank does the work that its node needs only once."""
+        return any(task.pair == 0 for task in self.tasks.values())
+
+    @property
+    def own(self) -> set[int]:
+        """The slots of the pairs of all tasks."""
+        return {slot for task in self.tasks.values() for slot in task.own}
+
+    @property
+    def slots(self) -> dict[int, tuple[range, range]]:
+        """The pair and the disk slot of each task, by shard."""
+        return {shard: (task.own, task.disk) for shard, task in self.tasks.items()}
 
 
-def role_of(
-    rank: int, places: Sequence[tuple[int, int]], racks: Sequence[int], *, has_copies: bool
-) -> CopyRole:
-    """Return the role of a rank, given the node and the shard of each rank.
+def role_of(rank: int, places: Places, racks: Sequence[int], *, has_copies: bool) -> CopyRole:
+    """Return the role of a rank.
 
     Args:
-        places: a node is given by its position in `Plan.ring`.
         racks: the rack of each rank. If it is empty, each node is a rack of its own.
         has_copies: the user wants copies of shards that a single fault would lose.
     """
-    node, shard = places[rank]
-    nodes = sorted({its_node for its_node, _ in places})
-    shards, previous = (
-        sorted({other for its_node, other in places if its_node == wanted})
-        for wanted in (node, nodes[nodes.index(node) - 1])
-    )
-    is_sharded = len({other for _, other in places}) > 1
+    node, _ = places[rank]
+    nodes = sorted({other for other, _ in places})
+    held = [(r, other, shard) for r, (other, shards) in enumerate(places) for shard in shards]
+    copiers = {shard: holder for holder, other, shard in reversed(held) if other == node}
+    previous = {shard for _, other, shard in held if other == nodes[nodes.index(node) - 1]}
+    writing_node = {shard: other for _, other, shard in reversed(held)}
+    is_sharded = len(writing_node) > 1
     without_replica = _exposed_shards(places, racks)
     exposed = without_replica if is_sharded and has_copies else set()
     sent = exposed if len(nodes) > 1 else set()
-    writing_node = {other: its_node for its_node, other in reversed(places)}
     used: set[int] = set()
-    role = CopyRole(None, len(shards), is_sharded=is_sharded, is_needed=bool(exposed))
-    for index, other in enumerate(shards):
+    tasks = {}
+    for index, shard in enumerate(sorted(copiers)):
         own, _, disk = slots_of(index)
         if not is_sharded:
             disk = own
-        elif writing_node[other] != node:
+        elif writing_node[shard] != node:
             disk = range(0)
         used.update(own, disk)
-        if other == shard and places.index((node, shard)) == rank:
-            role = role._replace(pair=index, own=own, disk=disk)
-    for index, other in enumerate(previous):
-        if other in sent:
+        if copiers[shard] == rank:
+            tasks[shard] = CopyTask(index, own, disk, shard in sent)
+    for index, shard in enumerate(sorted(previous)):
+        if shard in sent:
             used.update(slots_of(index).received)
-    role = role._replace(has_replicas=not without_replica, has_peers=bool(sent))
-    return role._replace(used=frozenset(used), sends=shard in sent)
+    flags = is_sharded, bool(exposed), not without_replica, bool(sent)
+    return CopyRole(tasks, len(copiers), frozenset(used), *flags)
 
 
-def _exposed_shards(places: Sequence[tuple[int, int]], racks: Sequence[int]) -> set[int]:
+def _exposed_shards(places: Places, racks: Sequence[int]) -> set[int]:
     """Return the shards that only one rack has, or only one rank if there is a single node."""
     nodes, shards = zip(*places, strict=True)
     holders = (racks or nodes) if len(set(nodes)) > 1 else range(len(places))
-    num_holders = Counter(shard for _, shard in set(zip(holders, shards, strict=True)))
-    return {shard for shard, number in num_holders.items() if number == 1}
+    pairs = {(holder, shard) for holder, own in zip(holders, shards, strict=True) for shard in own}
+    return {shard for shard, number in Counter(shard for _, shard in pairs).items() if number == 1}
 
 
 def _with_margin(num_steps: int) -> int:
@@ -288,9 +312,10 @@ class MemoryCheckpoints:
         self._status = _NOT_READY
         self._role = CopyRole()
         self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
-        self._num_bytes = 0  # the size that a slot needs
-        self._num_bytes_refused = 0  # size of the last checkpoint that was too large
-        self._wished_bytes = 0  # the size that the ledger has from this generation
+        # These have the shard as their key.
+        self._sizes: dict[int, int] = {}  # the bytes that a slot needs
+        self._refused_sizes: dict[int, int] = {}  # of the last checkpoint that was too large
+        self._wished_sizes: dict[int, int] = {}  # that the ledger has from this generation
         self._has_failed = False  # the kernel has refused a slot
         self._lacks_memory = False  # some node did at the last agreement
         self._has_checkpoint = False
@@ -324,7 +349,7 @@ class MemoryCheckpoints:
         step: int,
         every: int,
         rank: int,
-        places: Sequence[tuple[int, int]],
+        places: Places,
         generation: int = -1,
         copy_every: int = 0,
         racks: Sequence[int] = (),
@@ -334,20 +359,20 @@ class MemoryCheckpoints:
         Args:
             every: the interval in steps on which the ranks have agreed. 0: there are no
                 checkpoints.
-            places, racks: see `role_of`.
+            racks: see `role_of`.
             copy_every: the interval that applies if a single fault would lose a shard.
         """
         self.end_watch()
         # While this process was idle, another process may have freed the mapped slots.
         was_idle = generation > self._generation + 1
         role = role_of(rank, places, racks, has_copies=copy_every != 0)
-        if was_idle or (role.own, role.disk) != (self._role.own, self._role.disk):
+        if was_idle or list(role.slots.values()) != list(self._role.slots.values()):
             self.unmap()
         self._role, self._rank = role, rank
         self._is_strict = role.is_needed and copy_every > 0
         if self._role.is_needed:
             every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
-        self._status, self._wished_bytes = _NOT_READY, 0
+        self._status, self._wished_sizes, self._refused_sizes = _NOT_READY, {}, {}
         self._lacks_memory = self._has_checkpoint = False
         self._is_automatic = every == AUTOMATIC
         self._interval = MIN_INTERVAL if self._is_automatic else every
@@ -361,7 +386,7 @@ class MemoryCheckpoints:
         self._pace.restart()
         # The training waits for the first copy that is needed, so its delay says nothing.
         self._last_delay_s = 0.0 if role.is_needed else math.inf
-        self._num_copy_steps = self._num_bytes_refused = 0
+        self._num_copy_steps, self._sizes = 0, dict.fromkeys(role.tasks, 0)
         self._plan_first(step if self._role.is_needed else step + self._interval)
 
     def _plan_first(self, step: int) -> None:
@@ -390,7 +415,7 @@ class MemoryCheckpoints:
             sharding_id: that of this generation.
             may_be_older: an older checkpoint also takes this place, so the recovery need not wait.
         """
-        own = set(self.labels() if self._role.pair == 0 else ())
+        own = set(self.labels() if self._role.leads else ())
         # The rack of each node that has a shard, by the label of the first shard.
         holders: dict[StateCopy, dict[int, list[int]]] = {}
         for rack, data in zip(self._racks, gather(encode(sorted(map(astuple, own)))), strict=True):
@@ -414,6 +439,11 @@ class MemoryCheckpoints:
                 earliest = self._first_step + self._is_automatic
                 self._plan_first(max(step + self._interval, earliest))
             self._erase_up_to((self._generation, -1))
+
+    @property
+    def shards(self) -> list[int]:
+        """The shards that this rank copies for its node."""
+        return list(self._role.tasks)
 
     @property
     def is_on(self) -> bool:
@@ -444,20 +474,23 @@ class MemoryCheckpoints:
         began = self._measured_step
         if began is None or self._num_own_steps or step <= began:
             return
-        copy = self._copies.get(self._role.own)
-        if (copy is None or copy.join_unless_slow()) and self._progress() != _SENDING:
+        if (
+            all(copy.join_unless_slow() for copy in self._own_copies())
+            and self._progress() != _SENDING
+        ):
             self._num_own_steps = step - began
             # The copies of the other ranks also delay this one, and take about as long as before.
             self._pace.copy_ends(max(step, began + self._num_copy_steps))
 
     @_locked
-    def report(self, step: int, num_bytes: int) -> Readiness:
+    def report(self, step: int, sizes: Mapping[int, int]) -> Readiness:
         """Return what the other ranks must know, and enlarge the slots if they are too small.
 
         Args:
-            num_bytes: size of the state.
+            sizes: the bytes of each shard of this rank.
         """
-        self._num_bytes = max(num_bytes + _SPARE_BYTES, self._num_bytes_refused)
+        refused = self._refused_sizes
+        self._sizes = {s: max(sizes[s] + _SPARE_BYTES, refused.get(s, 0)) for s in self._role.tasks}
         self._wish()
         if step >= self._first_step + MIN_INTERVAL:
             self.memory.ledger.note_training()
@@ -465,8 +498,8 @@ class MemoryCheckpoints:
             self._prepare()
         last_step, last_s = self._agreed
         step_s = (time.monotonic() - last_s) / max(step - last_step, 1)
-        progress, copy = self._progress(), self._copies.get(self._role.own)
-        delay_s = self.training_thread_s + (copy.waited_s if copy else 0.0)
+        progress = self._progress()
+        delay_s = self.training_thread_s + sum(copy.waited_s for copy in self._own_copies())
         age = 0 if self._measured_step is None else step - self._measured_step
         return Readiness(
             self._status,
@@ -480,18 +513,26 @@ class MemoryCheckpoints:
             slowdown_us=int(1e6 * self._pace.slowdown_s),
         )
 
+    def _own_copies(self) -> list[_Copy]:
+        """Return the last copy to each pair of this rank."""
+        pairs = (task.own for task in self._role.tasks.values())
+        return [self._copies[pair] for pair in pairs if pair in self._copies]
+
     def _progress(self) -> int:
-        """Return the progress of this rank's shard of the last checkpoint."""
-        if self._pending is None or self._role.pair is None:
+        """Return the progress of this rank's shards of the last checkpoint."""
+        return min(map(self._progress_of, self._role.tasks.values()), default=_DONE)
+
+    def _progress_of(self, task: CopyTask) -> int:
+        if self._pending is None:
             return _DONE
-        copy = self._copies.get(self._role.own)
+        copy = self._copies.get(task.own)
         if self._role.is_sharded and copy is not None and not copy.join_unless_slow():
             return _SENDING
         memory = self.memory
-        newest = next((its for its in memory.checkpoints() if its.slot in self._role.own), None)
+        newest = next((image for image in memory.checkpoints() if image.slot in task.own), None)
         if newest is None or newest.turn < self._pending:
             return _FAILED
-        if not self._role.sends:
+        if not task.sends:
             return _DONE
         if newest in memory.unsent() and memory.is_writer_alive:
             return _SENDING
@@ -512,7 +553,7 @@ class MemoryCheckpoints:
             of_all: the combination of the results of `report` on all ranks.
             is_extra: write one if possible, even if it is not time. The next one does not move.
         """
-        if self._role.pair is not None:
+        if self._role.tasks:
             self._prepare()
         else:
             self._status = _READY
@@ -536,7 +577,7 @@ class MemoryCheckpoints:
         # If one node has no memory, none makes checkpoints. It may have more after its first steps.
         self._lacks_memory = of_all.status == _IMPOSSIBLE
         self.is_preparing = of_all.status == _NOT_READY
-        if self._lacks_memory and self._role.pair == 0:
+        if self._lacks_memory and self._role.leads:
             self.memory.set_interval(CopyInterval(0, 0.0, 0.0, 0.0))
         retry = step + min(max(step - self._first_step, MIN_INTERVAL), _MAX_RETRY_STEPS)
         self._due = retry if self._lacks_memory else self._next_agreement(step)
@@ -564,7 +605,7 @@ class MemoryCheckpoints:
             times_s = copy_s, step_s, self.setbacks.time_between_s(expected_s, step, step_s)
             shortest = steps_to_measure(_with_margin(self._num_copy_steps))
             self._interval = max(steps_between_copies(*times_s), shortest)
-            if self._role.pair == 0:
+            if self._role.leads:
                 self.memory.set_interval(CopyInterval(self._interval, *times_s))
         self._agreed = (step, time.monotonic())
         self._next = step + self._interval
@@ -579,7 +620,7 @@ class MemoryCheckpoints:
             self._measured_step, self._num_copy_steps = None, 0
         if progress != _FAILED:
             self._whole, self._has_arrived = turn, progress == _DONE
-            if self._role.pair == 0:
+            if self._role.leads:
                 self.memory.free_except(self._role.used)
         elif self._role.is_needed:
             self._next = min(self._next, step + 1)
@@ -591,62 +632,68 @@ class MemoryCheckpoints:
 
         Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
-        has_whole = False  # the pair of an unsharded state can have the same turn twice
+        with_whole = set()  # the pair of an unsharded state can have the same turn twice
         for its in self.memory.checkpoints():
-            is_own = its.slot in self._role.own
-            if its.turn == self._whole and not (is_own and has_whole):
-                has_whole |= is_own
-            elif its.turn <= turn and (is_own or (is_received(its.slot) and self._role.pair == 0)):
+            is_own, pair = its.slot in self._role.own, its.slot // SLOTS_PER_SHARD
+            if its.turn == self._whole and not (is_own and pair in with_whole):
+                with_whole.update([pair] if is_own else [])
+            elif its.turn <= turn and (is_own or (is_received(its.slot) and self._role.leads)):
                 self.memory.erase(its.slot)
 
     # ------------------------------------------------------------ memory
 
     def _wish(self) -> None:
-        """Tell the ledger what this shard needs. All ranks do so before any of them takes memory.
+        """Tell the ledger what the shards need. All ranks do so before any of them takes memory.
 
         The shards of the previous node count with the same size, until the first of them arrives.
         """
         role, ledger = self._role, self.memory.ledger
-        has_slots = role.pair is not None and role.num_pairs <= MAX_SHARDS
-        if not has_slots or self._num_bytes <= self._wished_bytes:
-            return
-        num_bytes = self._wished_bytes = self._num_bytes + _SPARE_BYTES
-        ledger.forget_except(role.used)
-        mine = (its for its in role.used if its // SLOTS_PER_SHARD % role.num_pairs == role.pair)
-        ledger.wish(Use.RECEIVED, filter(is_received, mine), num_bytes)
-        ledger.wish(Use.OWN, role.own, num_bytes)
-        if self._persists:
-            ledger.wish(Use.DISK, role.disk[:1], num_bytes)
+        for shard, task in role.tasks.items() if role.num_pairs <= MAX_SHARDS else ():
+            if self._sizes[shard] <= self._wished_sizes.get(shard, 0):
+                continue
+            num_bytes = self._wished_sizes[shard] = self._sizes[shard] + _SPARE_BYTES
+            ledger.forget_except(role.used)
+            mine = (
+                one for one in role.used if one // SLOTS_PER_SHARD % role.num_pairs == task.pair
+            )
+            ledger.wish(Use.RECEIVED, filter(is_received, mine), num_bytes)
+            ledger.wish(Use.OWN, task.own, num_bytes)
+            if self._persists:
+                ledger.wish(Use.DISK, task.disk[:1], num_bytes)
 
     def _prepare(self) -> None:
         """Begin to enlarge the slots if they are too small, and update the status."""
         if self._is_reserving():
             return
+        tasks = ((task, self._sizes[shard]) for shard, task in self._role.tasks.items())
+        small = {task: size for task, size in tasks if len(self._fitting(task.own, size)) < 2}
         if self._has_failed:
             self._status = _IMPOSSIBLE
-        elif len(self._fitting(self._role.own, self._num_bytes)) == 2:
+        elif not small:
             self._status = _READY
         elif Use.OWN in self.memory.ledger.refused():  # the agent tells the user
             self._status = _IMPOSSIBLE
-        elif not self.memory.ledger.has_trained and self._lacks_addresses(self._role.own):
+        elif not self.memory.ledger.has_trained and any(
+            self._lacks_addresses(task.own, size) for task, size in small.items()
+        ):
             self._status = _IMPOSSIBLE  # for now
-        elif self._num_bytes < _SMALL_BYTES:
-            self._reserve_pair(self._num_bytes)
+        elif sum(small.values()) < _SMALL_BYTES:
+            self._reserve_pairs(small)
         else:  # this takes about 1 s for each GiB
             self._status = _NOT_READY
             # A daemon thread that is still in torch when Python exits would abort the process.
             self._reserving = start_thread(
-                "resilient-reserve", self._reserve_pair, self._num_bytes, daemon=False
+                "resilient-reserve", self._reserve_pairs, small, daemon=False
             )
 
-    def _lacks_addresses(self, slots: range, num_bytes: int = 0) -> bool:
+    def _lacks_addresses(self, slots: range, num_bytes: int) -> bool:
         """Return whether `ulimit -v` leaves no room to map these slots, and one for a restore."""
         if (found := address_limit_and_peak()) is None:
             return False
         limit_bytes, peak_bytes = found
         peak_bytes -= sum(self._slots[slot].flat.numel() for slot in self._slots.keys() & slots)
         room = Room(limit_bytes, limit_bytes - peak_bytes, self.memory.ledger.has_trained)
-        return (len(slots) + 1) * (num_bytes or self._num_bytes) > room.budget_bytes
+        return (len(slots) + 1) * num_bytes > room.budget_bytes
 
     def _is_reserving(self) -> bool:
         return self._reserving is not None and self._reserving.is_alive()
@@ -657,13 +704,15 @@ class MemoryCheckpoints:
         found = (its for its in slots if its in mapped and self.memory.ledger.taken_bytes(its))
         return {its for its in found if mapped[its].flat.numel() >= num_bytes}
 
-    def _reserve_pair(self, num_bytes: int) -> None:
-        role = self._role
-        problem = self._reserve(role.own, num_bytes)
-        wants_disk = role.is_sharded and self._persists and role.disk
-        if not problem and wants_disk and Use.DISK not in self.memory.ledger.refused():
-            # If this fails, `_reserve_for_disk` tries again, and tells the user.
-            self._reserve(role.disk, num_bytes)
+    def _reserve_pairs(self, sizes: Mapping[CopyTask, int]) -> None:
+        role, problem = self._role, ""
+        for task, num_bytes in sizes.items():
+            if problem := self._reserve(task.own, num_bytes):
+                break
+            wants_disk = role.is_sharded and self._persists and task.disk
+            if wants_disk and Use.DISK not in self.memory.ledger.refused():
+                # If this fails, `_reserve_for_disk` tries again, and tells the user.
+                self._reserve(task.disk, num_bytes)
         self._has_failed, self._status = bool(problem), _IMPOSSIBLE if problem else _READY
         if problem:
             fault = "a shard is lost" if role.is_needed else "all ranks die"
@@ -672,9 +721,9 @@ class MemoryCheckpoints:
                 "continue from a checkpoint on disk"
             )
 
-    def _reserve_for_disk(self, num_bytes: int) -> None:
+    def _reserve_for_disk(self, task: CopyTask, num_bytes: int) -> None:
         """Reserve one slot now, because a checkpoint on disk cannot wait for `_prepare`."""
-        first, ledger = self._role.disk[:1], self.memory.ledger
+        first, ledger = task.disk[:1], self.memory.ledger
         if self._role.num_pairs <= MAX_SHARDS:
             ledger.wish(Use.DISK, first, num_bytes + _SPARE_BYTES)
         if Use.DISK in ledger.refused():
@@ -714,7 +763,7 @@ class MemoryCheckpoints:
         Call this after each commit."""
         if step > self._first_step + MIN_INTERVAL:
             self.memory.ledger.note_training()
-        if self._role.pair is not None and self._watch is None:
+        if self._role.tasks and self._watch is None:
             has_ended = threading.Event()
             self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended
         if self.memory.ledger.is_short:
@@ -738,11 +787,11 @@ class MemoryCheckpoints:
         if self._is_reserving():
             return
         self._has_checkpoint, surplus = False, memory.ledger.surplus()
-        if own := surplus & {*role.own, *role.disk}:
+        if own := surplus & role.own.union(*(task.disk for task in role.tasks.values())):
             self._give_up(own)
             if not own.isdisjoint(role.own):
                 self._status = _IMPOSSIBLE
-        if role.pair == 0 and surplus:
+        if role.leads and surplus:
             for slot in filter(is_received, surplus):
                 memory.erase(slot)  # the writer process frees it
             memory.free(surplus - role.used)  # those of another mesh
@@ -762,7 +811,7 @@ class MemoryCheckpoints:
         for slot in slots - self.memory.submitted().keys():
             self.memory.erase(slot)
         mapped = [self._slots.pop(slot) for slot in self._slots.keys() & slots]
-        if self._num_bytes < _SMALL_BYTES:
+        if sum(self._sizes.values()) < _SMALL_BYTES:
             free()
         else:
             self._reserving = start_thread("resilient-free", free, daemon=False)
@@ -789,7 +838,8 @@ class MemoryCheckpoints:
     @_locked
     def can_write(self) -> bool:
         """Whether this rank makes memory checkpoints, and has the memory for them."""
-        return self._status == _READY and len(self._fitting(self._role.own, 0)) == 2
+        pairs = [self._fitting(task.own, 0) for task in self._role.tasks.values()]
+        return self._status == _READY and {len(pair) for pair in pairs} == {2}
 
     @_locked
     def begin(
@@ -802,11 +852,11 @@ class MemoryCheckpoints:
         is_kept: bool = True,
         gate: CopyGate | None = None,
     ) -> bool:
-        """Start to copy a state into the memory of the node.
+        """Start to copy one of the `shards` into the memory of the node.
 
         Args:
             label: says to which version, generation and shard the state belongs.
-            part: the state.
+            part: the shard.
             watch: knows the right bits of the tensors that it has. The others must not change
                 before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
@@ -817,14 +867,15 @@ class MemoryCheckpoints:
             False if there is no memory for the state.
         """
         self._wait_reserved()
-        slots = self._role.own if request is None else self._role.disk
+        task = self._role.tasks[label.shard]
+        slots = task.own if request is None else task.disk
         self._wait_copied(slots)
         image = PartImage(part, encode([request, time.monotonic_ns()]))
         step, num_bytes = part.manifest.step, image.num_bytes
         if request is not None and not self._fitting(slots, num_bytes):
-            self._reserve_for_disk(num_bytes)
+            self._reserve_for_disk(task, num_bytes)
         if not self._fitting(slots, num_bytes):
-            self._num_bytes_refused = num_bytes
+            self._refused_sizes[label.shard] = num_bytes
             return False
         # An empty slot is used first, then one with this step, then the oldest one. So a section
         # that writes its step again leaves an older step.
@@ -850,7 +901,7 @@ class MemoryCheckpoints:
                 self.memory.set_frozen(slot, frozen)
                 if request is not None:
                     self.memory.submit(checkpoint)
-                elif self._role.sends:
+                elif task.sends:
                     self.memory.request_sending(checkpoint)
                 if is_kept:
                     self.memory.publish(checkpoint)
@@ -877,8 +928,10 @@ class MemoryCheckpoints:
 
     def is_writing_to_disk(self) -> bool:
         """Return whether the writer process is still writing a slot of this rank to disk."""
-        self._wait_copied(self._role.disk)
-        return any(slot // SLOTS_PER_SHARD == self._role.pair for slot in self.memory.submitted())
+        for task in (tasks := self._role.tasks.values()):
+            self._wait_copied(task.disk)
+        pairs = {task.pair for task in tasks}
+        return any(slot // SLOTS_PER_SHARD in pairs for slot in self.memory.submitted())
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait until the writer process has written or abandoned all checkpoints.
@@ -912,11 +965,11 @@ class MemoryCheckpoints:
             if checkpoint.label.version > version:
                 self.memory.erase(checkpoint.slot)
 
-    def erase_unsharded(self) -> None:
-        """Remove the checkpoints of a state without shards."""
+    def erase_sharding(self, sharding_id: int) -> None:
+        """Remove the checkpoints whose shards have turned out to differ between their holders."""
         self.stop()
         for checkpoint in self.memory.checkpoints():
-            if checkpoint.label.num_shards == 1:
+            if checkpoint.label.sharding_id == sharding_id:
                 self.memory.erase(checkpoint.slot)
 
     # ------------------------------------------------------------ reading

@@ -34,6 +34,7 @@ from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
 from resilient.protocol.node_memory.images import FrozenPrefix
+from resilient.protocol.page import MAX_OWN_SHARDS
 from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.state.copies.checkpoint_files import manifest_name, metadata_name, tensors_name
@@ -105,7 +106,8 @@ def files_of(part: Part) -> dict[str, list[Piece]]:
     return files
 
 
-@lru_cache(maxsize=1)  # the training waits for this, and the next checkpoint has the same layout
+# The training waits for this, and the next checkpoint has the same layout.
+@lru_cache(maxsize=MAX_OWN_SHARDS)
 def _lay_out(
     shard: int, is_leading: bool, frozen_id: int, entries: tuple[tuple[str, Entry], ...]
 ) -> list[tuple[str, bytes, list[StoredBox]]]:

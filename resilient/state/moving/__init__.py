@@ -2,5 +2,5 @@
 
 `transfer` moves tensors between ranks. `reshard` uses it to fill tensors with other boxes, which
 `sharding` describes. `assembly` prepares the objects for this, and `shard_checks` checks them.
-`routes` and `reshard_plan` are the pure plans.
+`holders`, `routes` and `reshard_plan` are the pure plans.
 """

@@ -71,6 +71,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
         hyperparameters, made_as: those of all optimizers, by path; see `OptimizerMetadata`.
         with_gradient: the parameters whose gradients outlive a step; see `KeptGradients`.
         declared: the checksum of each tensor of `undivided_declared`.
+        is_main: see `Placement`. Only such a part has the values of the optimizers.
     """
 
     own: dict[str, _OwnTensor]
@@ -81,6 +82,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
     made_as: dict[str, str]
     with_gradient: list[str]
     declared: dict[str, int]
+    is_main: bool
 
 
 _Reports: TypeAlias = Sequence[tuple[_PartReport, list[int]]]
@@ -102,7 +104,7 @@ def assemble(
     Args:
         parts: the old parts that this rank has, by shard. They are taken out.
         source: the rank that provides everything that cannot be divided, such as the position in
-            the data, schedulers and learning rates.
+            the data, schedulers and learning rates. It has a main shard.
         group, nodes, give_up: see `reshard`.
         note: is called with each line that the user should read.
 
@@ -121,7 +123,8 @@ def assemble(
     found = gather_grouped(own, int, group)
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
-    _check_undivided(reports, note if link.rank == 0 else lambda line: None)
+    of_main = [pair for pair in reports if pair[0].is_main]
+    _check_undivided(of_main, note if link.rank == 0 else lambda line: None)
     if left_out and link.rank == 0:
         note(
             "these buffers were created or resized after job.protect(), and differ between the "
@@ -184,6 +187,7 @@ def _report_of(registry: ProtectedObjects, part: Part) -> bytes:
         dict(pair for saved in part.metadata.optimizers.values() for pair in saved.made_as.items()),
         KeptGradients.names_in(part.metadata),
         checksums_of({name: part.tensors[name] for name in declared}),
+        part.manifest.placement.is_main,
     )
     return encode(report)
 
@@ -202,7 +206,10 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
         if all(
             report.own.get(name) == own
             for report, shards in reports
-            if own.entry.parameter in report.cut or not having.isdisjoint(shards)
+            if (
+                own.entry.parameter in report.cut and (report.is_main or not own.entry.is_attribute)
+            )
+            or not having.isdisjoint(shards)
         ):
             old.add_whole(name, own.entry, having)
         elif own.entry.kind == "buffers":

@@ -1,11 +1,10 @@
 """Keeps parameters and optimizer state that differ between the ranks of a job without a mesh.
 
 **If these tensors differ between the ranks, the state of each rank is a shard.** Examples are ZeRO,
-optimizers that keep the momentum of each parameter on one rank, local SGD, and a module that only
-rank 0 has. The same holds for the large values of other objects; see rank_state.py. The ranks find
-this out by comparing checksums, first at the start and before they commit the first step. From then
-on, each rank has its own part of the state; see parts.py. A new process learns this from the resume
-point.
+optimizers that keep the momentum of each parameter on one rank, and local SGD. The same holds for
+the large values of other objects; see rank_state.py. The ranks find this out by comparing
+checksums, first at the start and before they commit the first step. From then on, each rank has its
+own part of the state; see parts.py. A new process learns this from the resume point.
 
 On the same number of ranks, each rank gets its old shard as a whole. On another number, each rank
 begins with one of the old shards, and also gets the optimizer state that only other ranks had.
@@ -46,7 +45,6 @@ _COPY_AFTER_DDP = (
     "To avoid this, copy the model after DistributedDataParallel has made its weights equal, or "
     "use one seed on all ranks"
 )
-_COPY_ON_ALL_RANKS = "To avoid this, keep and update this copy of the model on all ranks"
 
 
 class _TensorSummary(NamedTuple):
@@ -94,6 +92,7 @@ def find_difference(
     registry: ProtectedObjects,
     group: Any,
     unused: UnusedStates | None,
+    owned: Collection[str],
     *,
     is_first: bool,
     is_start: bool,
@@ -103,6 +102,7 @@ def find_difference(
 
     Args:
         unused: drops its state if there is a difference.
+        owned: the objects that are not compared, because only some ranks have them.
         is_first: the ranks have not made a step together since the last comparison.
         is_start: the job has made no step yet.
         has_ddp: the script has a DDP module. So it has left parameters out on purpose.
@@ -110,13 +110,13 @@ def find_difference(
     Raises:
         ConfigError: the script has forgotten DDP.
     """
-    summary = _summarize_live(registry)
+    summary = _summarize_live(registry, owned)
     digests = gather_words([digest_of(msgspec.msgpack.encode(sorted(summary.items())))], group)
     if all(its == digests[0] for its in digests):
         return ""
     if unused is not None:
         unused.drop()
-    survey = _survey({group.rank(): _summarize_live(registry)}, group)
+    survey = _survey({group.rank(): _summarize_live(registry, owned)}, group)
     conflicts = _conflicts(survey)
     trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
     for name, param in registry.parameters.items() if is_first and not has_ddp else ():
@@ -128,8 +128,8 @@ def find_difference(
     partial = (key for key, its in survey.items() if len(its) < group.size())
     name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey, group.size())
     sentences = [shard_line(name, registry.of_some)]
-    if is_start and _is_copy(name, registry, survey, trained):
-        sentences.append(_COPY_AFTER_DDP if name in conflicts else _COPY_ON_ALL_RANKS)
+    if is_start and name in conflicts and _is_copy(name, registry, survey, trained):
+        sentences.append(_COPY_AFTER_DDP)
     if limit:
         sentences.append(f"On another number of ranks, {limit}")
     return ". ".join(sentences)
@@ -231,14 +231,17 @@ def _gather_rare(
     return old, saved
 
 
-def _summarize_live(registry: ProtectedObjects) -> dict[str, _TensorSummary]:
-    """Describe the parameters, the optimizers and the schedulers as they are now."""
+def _summarize_live(
+    registry: ProtectedObjects, owned: Collection[str]
+) -> dict[str, _TensorSummary]:
+    """Describe the parameters, the optimizers and the schedulers, except for some objects."""
     extra = dict.fromkeys(registry.extra_states, _TensorSummary(0, "", ()))  # who has any
     for name, scheduler in registry.schedulers.items():
         for key, value in scheduler.state_dict().items():
             digest = digest_of(encode(with_checksums(value, name)))
             extra[f"{name}.{key}"] = _TensorSummary(digest, "", ())
-    return _summarize(registry.read_tensors()) | extra
+    found = _summarize(registry.read_tensors()) | extra
+    return {key: summary for key, summary in found.items() if object_of(key) not in owned}
 
 
 def _summarize(snapshot: StateSnapshot) -> dict[str, _TensorSummary]:

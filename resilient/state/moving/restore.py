@@ -5,11 +5,11 @@ Every job takes this one path, whatever its layout, and wherever its state comes
 1. **Describe.** Each rank tells all others which parts it can give: its own, those of idle
    processes, and those in the memory of its node. If the job continues from disk, one rank has read
    each part first. From their labels, each rank computes the same `choose_copies`.
-2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has its part
-   keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
-   mesh, each rank assembles its part from boxes of the old ones; see assembly.py. It does the
+2. **Move.** If the tensors are divided as before, nothing has to be cut. A rank that has one of its
+   parts keeps the memory, and any other rank receives a copy. Replicas never need a cut. On a new
+   mesh, each rank assembles its state from boxes of the old parts; see assembly.py. It does the
    same if only one of the two jobs has a mesh.
-3. **Load.** The part goes into the objects, and each rank gets its own small state.
+3. **Load.** The state goes into the objects, and each rank gets its own small state.
 
 On a new mesh, a rank frees each old tensor as soon as the tensor has moved. So the rank never has
 two parts on its device. A further fault during such a change returns the job to a memory
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -33,8 +34,9 @@ from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
-from resilient.state.moving import rank_shards, shard_checks
+from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
+from resilient.state.moving.holders import ShardMap, pieces_of
 from resilient.state.moving.routes import (
     Route,
     inherit,
@@ -42,7 +44,7 @@ from resilient.state.moving.routes import (
     rounds_of,
     with_one_reader,
 )
-from resilient.state.moving.sharding import Layouts, divide, exchange
+from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
 from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
@@ -85,6 +87,14 @@ class RankOptions(NamedTuple):
     late_writes: int = 0
 
 
+class _OldDivision(NamedTuple):
+    """The facts of an old `Placement` that the ranks cannot see in their objects."""
+
+    division: StateDivision
+    owned_names: tuple[str, ...]
+    divided_step: int
+
+
 class _Report(msgspec.Struct, frozen=True, array_like=True):
     """The report that a rank sends to all other ranks before the state is moved.
 
@@ -92,7 +102,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
         orders: for each optimizer, a checksum of the order of its parameters.
         shard, is_sealed: see `Holdings`.
         labels: the fields of the label of each of its copies.
-        division: that of its parts. None: it has none, or this does not matter.
+        old: what the new placement takes from its parts. None: it has none, or they do not matter.
         code: a digest of the files and the libraries that it has imported.
         place: the mesh and the rank for which its record was made. None: it has none.
         version: the `RankRecord.version` of this record.
@@ -104,7 +114,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True):
     shard: int
     is_sealed: bool
     labels: tuple[tuple[Any, ...], ...]
-    division: StateDivision | None
+    old: _OldDivision | None
     code: int
     place: tuple[tuple[int, ...], int] | None = None
     version: tuple[int, int, bool, bool] = (-1, -1, False, False)
@@ -127,7 +137,7 @@ class Holdings:
         give_up_own: does so only for the part with which the process has trained.
         arena: that of this process, if it has one.
         copies: for the label of each part, a function that returns the part.
-        shard: the shard with which the process has trained, even if its tensors are gone, or -1.
+        shard: the main shard with which the process has trained, even if it is gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
         is_sealed: see `CommittedState`.
     """
@@ -145,14 +155,12 @@ class Restoration:
     """The restore of one generation, on one rank. Creating it is a collective, as are its methods.
 
     Attributes:
-        placement: the division of the new generation and the place of this rank, after `describe`.
-        shards: the new shard of each rank, after `describe`.
+        shard_map: that of the new generation, after `describe`.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         reads_arena: a shard comes from the arena of a dead rank, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
-        old_owners: the `Placement.owners` of the old state, after `load`.
 
     Args:
         place: a placement with only the new mesh, the new generation and the owners.
@@ -174,23 +182,30 @@ class Restoration:
     ) -> None:
         self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
         self._group, self._has_peers = group, group is not None and place.world_size > 1
-        self.placement, self.shards = place, [0] * place.world_size
+        self._place, self._size = place, place.world_size
         self._layouts: Layouts | None = None
+        self.shard_map = holders.whole(place.mesh, self._size, {})
         if registry.is_sharded:
-            shard_checks.check_protectable(registry)
-            self._layouts = exchange({rank: self._modules().manifest}, group, self._orders)
-            self.shards = self._layouts.shards(place.world_size)
-            self.placement = divide(
-                place, StateDivision.MESH, self.shards, rank, self._layouts.digest
-            )
+            self._divide_by_layouts()
         elif registry.shards:
             self._divide_as_declared()
         self._old_division: StateDivision | None = None  # see `_Report`
-        self.old_owners: Owners = {}
+        self._old = Placement()  # of any old part, after `load`
         self.options: list[RankOptions] = []
         self.had_no_replicas = self.reads_memory = self.reads_arena = False
         self._reports: list[_Report] = []
         self._records: list[bytes] = []  # of the ranks that have made the parts that this one has
+
+    def _divide_by_layouts(self) -> None:
+        """Take the shards that follow from the placements of the tensors. Collective."""
+        registry = self._registry
+        shard_checks.check_protectable(registry)
+        self._layouts = exchange({self._rank: self._modules().manifest}, self._group, self._orders)
+        unfit = set(shard_checks.undivided_declared(registry, self._layouts.entries))
+        self.shard_map = self._layouts.shard_map(self._place.mesh, unfit)
+        # The holders of a common component may have turned out to differ; see replicas.py.
+        if (joined := self.shard_map.without_common()).sharding_id == self._old_id:
+            self.shard_map = joined
 
     def _divide_as_declared(self) -> None:
         """Take the shards that a framework has made. Collective."""
@@ -201,11 +216,28 @@ class Restoration:
         form = [its.layout for its in declared], [(k, its.shape, its.axes) for k, its in entries]
         own = [digest_of(encode([numbers, form]))]
         digests = [its for (its,) in (gather_words(own, self._group) if self._has_peers else [own])]
-        indexes = {its: index for index, its in enumerate(dict.fromkeys(digests))}
-        self.shards, digest = [indexes[its] for its in digests], digest_of(encode(digests))
-        self.placement = divide(self.placement, StateDivision.FIXED, self.shards, rank, digest)
-        if self._old_id not in (None, self.placement.sharding_id):
+        pieces, digest = pieces_of(digests), digest_of(encode(digests))
+        self.shard_map = ShardMap.of(self._place.mesh, StateDivision.FIXED, pieces, digest)
+        if self._old_id not in (None, self.shard_map.sharding_id):
             raise ConfigError(OTHER_DIVISION)
+
+    @property
+    def placements(self) -> tuple[Placement, ...]:
+        """The placement of each shard of this rank, after `describe`."""
+        return self.shard_map.placements(self._place, self._rank)
+
+    @property
+    def _division(self) -> StateDivision:
+        return self.shard_map.components[0].division
+
+    @property
+    def _is_cut(self) -> bool:
+        """Whether a mesh or a framework says which shard each rank must have."""
+        return self._division in (StateDivision.MESH, StateDivision.FIXED)
+
+    @property
+    def _is_divided_alike(self) -> bool:
+        return self._old_id == self.shard_map.sharding_id
 
     @property
     def _orders(self) -> list[int]:
@@ -217,23 +249,23 @@ class Restoration:
 
     @property
     def _has_new_boxes(self) -> bool:
-        has_mesh = StateDivision.MESH in (self._old_division, self.placement.division)
-        return has_mesh and self._old_id != self.placement.sharding_id
+        has_mesh = StateDivision.MESH in (self._old_division, self._division)
+        return has_mesh and not self._is_divided_alike
 
     @property
     def heirs(self) -> dict[int, int]:
         """The result of `heirs_of`, after `load`. It applies only on another number of ranks."""
-        return heirs_of(self.old_owners, self.placement.owners)
+        return heirs_of(self._old.owners, self._place.owners)
 
     def shards_to_read(self, num_shards: int) -> set[int]:
         """Return the shards of a checkpoint on disk that this rank must read. Not a collective.
 
         One rank reads each shard, and its replicas receive it from there.
         """
-        if self._old_id == self.placement.sharding_id:
-            shard = self.placement.shard
-            return {shard} if self._rank == self.shards.index(shard) else set()
-        return set(range(self._rank, num_shards, len(self.shards)))
+        if self._is_divided_alike:
+            own = self.shard_map.shards_of(self._rank)
+            return {shard for shard in own if self.shard_map.holders[shard][0] == self._rank}
+        return set(range(self._rank, num_shards, self._size))
 
     # ------------------------------------------------------------ describing
 
@@ -245,10 +277,12 @@ class Restoration:
         """
         optimizers = len(self._registry.hooked), self._orders
         labels = tuple(map(msgspec.structs.astuple, holdings.copies))
-        division = None
-        if self._old_id and not self.placement.is_cut and labels:
-            part = next(iter(holdings.copies.values()))()
-            division = part.manifest.placement.division
+        old = None
+        if self._old_id and not self._is_cut and labels:
+            placement = next(iter(holdings.copies.values()))().manifest.placement
+            old = _OldDivision(
+                placement.main.division, placement.owned_names, placement.divided_step
+            )
         code = comparison.own_description()
         own = _Report(
             options,
@@ -256,28 +290,26 @@ class Restoration:
             holdings.shard,
             holdings.is_sealed,
             labels,
-            division,
+            old,
             digest_of(code),
         )
         if holdings.record:
             record = record_of(holdings.record)
             place = record.layout, record.rank
             own = msgspec.structs.replace(own, place=place, version=record.version)
-        self._reports = [own] * len(self.shards)
+        self._reports = [own] * self._size
         if self._has_peers:
             decoder = msgspec.msgpack.Decoder(_Report)
             gathered = gather(msgspec.msgpack.encode(own), self._group)
             self._reports = [decoder.decode(data) for data in gathered]
         self._compare_code(code)
         self.options = [its.options for its in self._reports]
-        self._old_division = next((its.division for its in self._reports if its.division), None)
-        if self._old_division is StateDivision.BY_RANK:
-            self.shards = list(range(len(self.shards)))
-            self.placement = divide(self.placement, StateDivision.BY_RANK, self.shards, self._rank)
+        if old := next((report.old for report in self._reports if report.old), None):
+            self._continue_division(old)
         was_alone = any(its.place == ((1, 1, 1), 0) for its in self._reports)
         self.had_no_replicas = was_alone or self._old_division is StateDivision.MESH
         first = self._reports[0]
-        for rank, its in enumerate(() if self.placement.is_cut else self._reports):
+        for rank, its in enumerate(() if self._is_cut else self._reports):
             if its.num_optimizers != first.num_optimizers:
                 raise ConfigError(
                     f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
@@ -285,6 +317,16 @@ class Restoration:
                 )
             if its.orders != first.orders:
                 raise ConfigError(f"an optimizer {OTHER_ORDER}")
+
+    def _continue_division(self, old: _OldDivision) -> None:
+        """Keep the components that earlier comparisons of the ranks have found."""
+        place, self._old_division = self._place, old.division
+        self._place = msgspec.structs.replace(place, divided_step=old.divided_step)
+        if old.division is StateDivision.BY_RANK:
+            self.shard_map = holders.by_rank(place.mesh, self._size)
+        elif old.division is StateDivision.WHOLE:
+            owners = {name: place.owners[name] for name in place.owners.keys() & old.owned_names}
+            self.shard_map = holders.whole(place.mesh, self._size, owners)
 
     def _compare_code(self, own: bytes) -> None:
         if len({report.code for report in self._reports}) > 1:
@@ -297,32 +339,33 @@ class Restoration:
 
         Without a mesh, DDP has already made the modules equal that the script wants to be equal.
         """
-        if not self.placement.has_mesh:
+        if self._layouts is None:
             return
         registry = self._registry
         shard_checks.check_groups(registry, self._group)
-        firsts = {shard: [rank] for rank, shard in reversed(list(enumerate(self.shards)))}
-        parts = {}
-        if firsts[self.placement.shard] == [self._rank]:
-            parts[self.placement.shard] = self._modules()
-        self._copy(parts, firsts, self.shards, registry.memory_for)
+        shard_map, rank, parts = self.shard_map, self._rank, {}
+        firsts = {shard: ranks[:1] for shard, ranks in shard_map.holders.items()}
+        for placement in self.placements:
+            if firsts[placement.shard] == [rank]:
+                parts[placement.shard] = self._modules(placement).of_component()
+        self._copy(parts, firsts, shard_map.shards, registry.memory_for)
         self._check(StateSnapshot(0))
 
-    def _modules(self) -> Part:
+    def _modules(self, placement: Placement = Placement()) -> Part:  # noqa: B008
         """Return the current parameters and buffers."""
         state = self._registry.read_tensors(with_optimizers=False)
-        return as_part(state, Manifest(aliases=self._registry.aliases))
+        return as_part(state, Manifest(placement=placement, aliases=self._registry.aliases))
 
     def _check(self, loaded: StateSnapshot) -> None:
         """Compare the state of the ranks, if they have a mesh. Collective."""
         if self._layouts is not None:
-            mesh = self.placement.mesh
+            mesh = self._place.mesh
             shard_checks.check_restored(self._registry, self._layouts, mesh, loaded, self._group)
 
     def load(
         self, step: int, holdings: Holdings, note: Callable[[str], None], *, is_start: bool
     ) -> StateSnapshot:
-        """Give this rank its part of the old state, load it into the objects, and return it.
+        """Give this rank its share of the old state, load it into the objects, and return it.
 
         Args:
             is_start: the state is that of an earlier start, which may have had fewer objects.
@@ -341,14 +384,17 @@ class Restoration:
         self._records = [
             parts[its.shard].metadata.record for its in mine.values() if not its.is_live
         ]
+        if not self._is_divided_alike:
+            self._share_old(parts)
         if self._has_new_boxes:
-            part = self._assemble(parts, max(map(max, chosen.values())), holdings.give_up, note)
+            source = max(max(chosen[shard]) for shard in range(self._old.main.num_shards))
+            part = self._assemble(parts, source, holdings.give_up, note)
         else:
             part = self._get_whole(parts, chosen, holdings)
-            self._take_owners(part.manifest.placement.owners)
+            self._take_old(part.manifest.placement)
         part = without(part, self._registry.of_some - self._registry.objects.keys())
         snapshot = self._load(part, may_lack=is_start or not step)
-        if self.placement.division is StateDivision.BY_RANK:
+        if self._division is StateDivision.BY_RANK:
             self._spread(part.manifest.placement, parts, note)
         return snapshot
 
@@ -363,32 +409,34 @@ class Restoration:
                 holdings.arena.refuse()
                 text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
                 raise CheckpointMissing(text, step=its.step)
-        wanted = self.placement.sharding_id, self.placement.shard
-        is_wanted = (label.sharding_id, label.shard) == wanted
-        return holdings.arena.open(label, adopts=is_wanted and self.shards.count(label.shard) == 1)
+        adopts = self._is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
+        return holdings.arena.open(label, adopts=adopts)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
         This rank knows only of its own new objects."""
-        registry, old, new = self._registry, self.old_owners.keys(), self.placement.owners.keys()
+        registry, old, new = self._registry, self._old.owners.keys(), self._place.owners.keys()
         fresh = (new & registry.of_rank.keys()) - old - snapshot.metadata.names
         gone = old - new - registry.objects.keys()
         changes = [f"{name} is new" for name in sorted(fresh)]
         return changes + [f"{name} is not protected any more" for name in sorted(gone)]
 
-    def _take_owners(self, old: Owners) -> None:
-        self.old_owners = old
-        self._registry.of_some.update(old)
-        if len(self.shards) == 1:  # the job may grow again
-            owners: Owners = {name: (0,) for name in old if name in self._registry.objects}
-            self.placement = msgspec.structs.replace(self.placement, owners=owners)
+    def _take_old(self, old: Placement) -> None:
+        self._old = old
+        self._registry.of_some.update(old.owners)
+        if self._size == 1:  # the job may grow again
+            owners: Owners = {name: (0,) for name in old.owners if name in self._registry.objects}
+            self._place = msgspec.structs.replace(self._place, owners=owners)
 
-    def _share_owners(self, parts: Mapping[int, Part]) -> None:
-        """Learn the old owners before any part has moved. Collective."""
-        found = [encode(its.manifest.placement.owners) for its in parts.values()][:1]
+    def _share_old(self, parts: Mapping[int, Part]) -> None:
+        """Learn the old components and their owners before any part has moved. Collective."""
+        placements = [part.manifest.placement for part in parts.values()][:1]
+        found = [
+            encode(Placement(old.mesh, old.components, owners=old.owners)) for old in placements
+        ]
         if self._has_peers:
             (found,) = gather_distinct([b"".join(found)], self._group)
-        self._take_owners(msgspec.msgpack.decode(next(filter(None, found)), type=Owners))
+        self._take_old(decode(next(filter(None, found)), Placement))
 
     def _assemble(
         self,
@@ -397,31 +445,30 @@ class Restoration:
         give_up: Callable[[], None],
         note: Callable[[str], None],
     ) -> Part:
-        """Return the part of this rank if it has other boxes than before; see `assemble`.
+        """Return the state of this rank if it has other boxes than before; see `assemble`.
 
         The layouts list the modules of the owners, but not their large values. These move whole.
         """
-        self._share_owners(parts)
         registry, rank = self._registry, self._rank
         entries = (pair for its in parts.values() for pair in its.manifest.entries.items())
         in_modules = {object_of(key) for key, its in entries if its.kind != "others"}
         names = registry.of_some - in_modules
-        large = {record_of(its.metadata.record).rank: only(its, names) for its in parts.values()}
+        owned = (only(part, names) for part in parts.values())
+        large = {record_of(one.metadata.record).rank: one for one in owned if one.metadata.fields}
         for shard in parts:
             parts[shard] = without(parts[shard], names)
         for param in () if registry.is_sharded else registry.parameters.values():
             allocate(param)  # a survivor without a mesh expects to keep its old memory
         world = self._group, self._link, self._nodes
         part = as_part(assemble(registry, parts, source, *world, give_up, note))
-        if not self.old_owners:
+        if not self._old.owners:
             return part
-        holders: dict[int, list[int]] = {}
-        own = encode([old for old, its in large.items() if its.metadata.fields])
-        for holder, data in enumerate(gather(own, self._group)):
+        having: dict[int, list[int]] = {}
+        for holder, data in enumerate(gather(encode(list(large)), self._group)):
             for old in decode(data):
-                holders.setdefault(old, []).append(holder)
+                having.setdefault(old, []).append(holder)
         heirs = self.heirs
-        for old, ranks in sorted(holders.items()):
+        for old, ranks in sorted(having.items()):
             if lacking := sorted({its for its in heirs if heirs[its] == old}.difference(ranks)):
                 large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
         self._link.confirm()
@@ -434,41 +481,60 @@ class Restoration:
         chosen: Mapping[int, Mapping[int, StateCopy]],
         holdings: Holdings,
     ) -> Part:
-        """Return the old part with which this rank continues, if nothing has to be cut."""
-        wanted, memory_for = self.shards, self._registry.memory_for
-        if not self.placement.is_cut:
-            heirs = {}
-            if self._old_id and len(chosen) != len(self.shards):
-                self._share_owners(parts)
-                heirs = self.heirs
-            wanted = inherit([its.shard for its in self._reports], len(chosen), heirs)
-        offer = chosen[wanted[self._rank]].get(self._rank)
-        # If this rank sends its own part, the new parameters may still have the same memory.
-        sends_own = any(chosen[shard][self._rank].is_live for shard in parts)
+        """Return the old state with which this rank continues, if nothing has to be cut."""
+        rank, memory_for = self._rank, self._registry.memory_for
+        wanted = self.shard_map.shards if self._is_divided_alike else self._inherited_shards()
+        own = [shards[rank] for shards in wanted if shards[rank] >= 0]
+        offers = [chosen[shard].get(rank) for shard in own]
+        # If this rank sends one of its own parts, the new parameters may still have its memory.
+        sends_own = any(chosen[shard][rank].is_live for shard in parts)
         memory = new_memory if sends_own else memory_for
         if self.options[0].local_group is not None and not self._old_id:
-            part = self._copy_in_groups(parts.get(0), chosen[0], memory)
+            found = {0: self._copy_in_groups(parts.get(0), chosen[0], memory)}
         else:
-            holders = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-            part = self._copy(parts, holders, wanted, memory)
-        if sends_own and not (offer and offer.is_live):
+            givers = {shard: list(by_rank) for shard, by_rank in chosen.items()}
+            found = self._copy(parts, givers, wanted, memory)
+        if sends_own and not all(offer and offer.is_live for offer in offers):
             holdings.give_up_own()
-            if self.placement.has_mesh or len(chosen) == len(self.shards):  # else see `_spread`
-                parts.clear()
-        if offer and not offer.is_live:  # the optimizers must not write to a checkpoint
-            entries, states = part.manifest.entries, part.snapshot().states.items()
-            foreign = ((key, its) for key, its in states if not is_own_memory(its))
-            copies = {key: memory_for(key, entries[key]).copy_(its) for key, its in foreign}
-            return part._replace(tensors=part.tensors | copies)
-        return part
+            if self._is_divided_alike or self._division is not StateDivision.BY_RANK:
+                parts.clear()  # else see `_spread`
+        usable = (
+            self._with_own_states(found[shard]) if offer and not offer.is_live else found[shard]
+            for shard, offer in zip(own, offers, strict=True)
+        )
+        return reduce(Part.together_with, (part.of_component() for part in usable))
+
+    def _inherited_shards(self) -> list[list[int]]:
+        """Return the old shards with which the ranks continue, if these have other holders now.
+
+        Returns:
+            For each old component, the shard of each rank, or -1.
+        """
+        old, ranks, had = self._old, range(self._size), [report.shard for report in self._reports]
+        heirs = self.heirs if old.world_size != self._size else {rank: rank for rank in ranks}
+        found = [inherit(had, old.main.num_shards, heirs)]
+        if old.owned_names:
+            owners = {name: old.owners[name] for name in old.owned_names}
+            _, shards = holders.whole(old.mesh, old.world_size, owners).shards
+            by_rank = dict(enumerate(shards))
+            found.append([by_rank.get(heirs.get(rank, -1), -1) for rank in ranks])
+        return found
+
+    def _with_own_states(self, part: Part) -> Part:
+        """Return a part with copies of its optimizer state, so no step writes to a checkpoint."""
+        entries, states = part.manifest.entries, part.snapshot().states.items()
+        foreign = ((key, tensor) for key, tensor in states if not is_own_memory(tensor))
+        memory_for = self._registry.memory_for
+        copies = {key: memory_for(key, entries[key]).copy_(tensor) for key, tensor in foreign}
+        return part._replace(tensors=part.tensors | copies)
 
     def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
         """Return the ranks that give each shard, with the labels of their copies."""
-        holders: dict[tuple[Any, ...], list[int]] = {}
+        having: dict[tuple[Any, ...], list[int]] = {}
         for rank, report in enumerate(self._reports):
             for fields in report.labels:
-                holders.setdefault(fields, []).append(rank)
-        held = [(from_ranks(ranks), (StateCopy(*fields),)) for fields, ranks in holders.items()]
+                having.setdefault(fields, []).append(rank)
+        held = [(from_ranks(ranks), (StateCopy(*fields),)) for fields, ranks in having.items()]
         if not held:
             raise CheckpointMissing(
                 f"the state of step {step} was written after its commit. If the train function has "
@@ -479,7 +545,11 @@ class Restoration:
         if (choice := choose_copies(held)) is None:
             raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
         self.reads_memory = choice.distance == DISTANCES["memory"]
-        chosen = {its: with_one_reader(choice.givers(its), self.shards) for its in choice.copies}
+        wanting = self.shard_map.holders
+        chosen = {
+            shard: with_one_reader(choice.givers(shard), wanting.get(shard, ()))
+            for shard in choice.copies
+        }
         labels = (label for givers in chosen.values() for label in givers.values())
         self.reads_arena = any(its.source == "arena" for its in labels)
         return chosen
@@ -487,23 +557,22 @@ class Restoration:
     def _copy(
         self,
         parts: Mapping[int, Part],
-        holders: Mapping[int, Sequence[int]],
-        wanted: Sequence[int],
+        givers: Mapping[int, Sequence[int]],
+        wanted: Sequence[Sequence[int]],
         memory: Memory,
-    ) -> Part:
-        """Give each rank the whole part that it wants, and return that of this rank.
+    ) -> dict[int, Part]:
+        """Give each rank the whole parts that it wants, and return all parts of this rank.
 
         Args:
             parts: those that this rank has, by shard.
-            holders: the ranks that have each shard.
-            wanted: the shard of each rank.
+            givers, wanted: see `rounds_of`.
         """
-        parts, rounds = dict(parts), rounds_of(holders, wanted, self._nodes)
+        parts, rounds = dict(parts), rounds_of(givers, wanted, self._nodes)
         for routes in rounds:
             parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
         if rounds:
             self._link.confirm()
-        return parts[wanted[self._rank]]
+        return parts
 
     def _copy_in_groups(
         self, part: Part | None, offers: Mapping[int, StateCopy], memory: Memory
@@ -545,11 +614,11 @@ class Restoration:
         self, old: Placement, parts: Mapping[int, Part], note: Callable[[str], None]
     ) -> None:
         """Complete the state of this rank, if the old shards were those of more or fewer ranks."""
-        if is_resized := old.num_shards != len(self.shards):
+        if is_resized := old.num_shards != self._size:
             ranks = self._group, self._link, self._nodes
             rank_shards.spread(self._registry, parts, old.num_shards, *ranks, note)
         was_resized = old.was_resized or is_resized
-        self.placement = msgspec.structs.replace(self.placement, was_resized=was_resized)
+        self._place = msgspec.structs.replace(self._place, was_resized=was_resized)
 
     def restore_rank(
         self, state: RankState, snapshot: StateSnapshot, own: bytes | None, others: list[bytes]
@@ -566,7 +635,7 @@ class Restoration:
             own: the record of this process or of its predecessor, if there is one.
             others: the result of `RankState.offer`.
         """
-        mesh, rank = self.placement.mesh, self._rank
+        mesh, rank = self._place.mesh, self._rank
         num_sections = num_sections_in(snapshot.metadata)  # later sections have not ended
         others = [data for data in others if record_of(data).num_sections <= num_sections]
         found = [*self._records, *([own] if own else []), *others]
@@ -578,11 +647,12 @@ class Restoration:
             first = rank - rank % mesh[2]
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
-        state.restore(snapshot, data, generators_of, is_shard=bool(self._old_id))
+        is_shard = self._old.main.division is not StateDivision.WHOLE
+        state.restore(snapshot, data, generators_of, self._old.owned_names, is_shard=is_shard)
 
     def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
         """Return the newest record from another mesh for each old rank that has an heir."""
-        wanted, mesh = set(self.heirs.values()), self.placement.mesh
+        wanted, mesh = set(self.heirs.values()), self._place.mesh
         found = sorted(
             ((record_of(data), data) for data in records), key=lambda its: its[0].version
         )
@@ -597,7 +667,7 @@ class Restoration:
         if data := inherited.get(old := heirs.get(self._rank, -1)):
             is_first = self._rank == min(rank for rank in heirs if heirs[rank] == old)
             return data if is_first else without_generators(data)
-        if not own or record_of(own).layout == self.placement.mesh:
+        if not own or record_of(own).layout == self._place.mesh:
             return None
         return None if record_of(own).rank in inherited else own
 

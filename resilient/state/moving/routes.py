@@ -5,7 +5,8 @@ All ranks compute this from the same labels, so they need no further message to 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
@@ -31,20 +32,22 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
     return [its if its >= 0 else next(free, rank % num_shards) for rank, its in enumerate(had)]
 
 
-def with_one_reader(givers: Mapping[int, StateCopy], wanted: Sequence[int]) -> dict[int, StateCopy]:
+def with_one_reader(
+    givers: Mapping[int, StateCopy], wanting: Container[int]
+) -> dict[int, StateCopy]:
     """Return the givers of a shard, of which at most one reads an arena.
 
     All ranks of a node offer its arenas. But each reader compares all bytes with their checksum,
     and may take the arena over. So it is a rank that wants this shard, if there is one.
 
     Args:
-        wanted: the new shard of each rank.
+        wanting: the ranks that hold the new shard with this number.
     """
     readers = [rank for rank, its in givers.items() if its.source == "arena"]
     if not readers:
         return dict(givers)
     shard = givers[readers[0]].shard
-    reader = next((its for its in readers if wanted[its] == shard), readers[shard % len(readers)])
+    reader = next((rank for rank in readers if rank in wanting), readers[shard % len(readers)])
     return {rank: its for rank, its in givers.items() if rank == reader or rank not in readers}
 
 
@@ -56,9 +59,9 @@ class Route(NamedTuple):
 
 
 def rounds_of(
-    holders: Mapping[int, Sequence[int]], wanted: Sequence[int], nodes: Sequence[int]
+    holders: Mapping[int, Sequence[int]], wanted: Iterable[Sequence[int]], nodes: Sequence[int]
 ) -> list[dict[int, Route]]:
-    """Return the routes on which each rank gets its shard, for one round after the other.
+    """Return the routes on which each rank gets its shards, for one round after the other.
 
     A round serves at most as many ranks as have the shard, and these ranks send in the next round.
     So the state of one rank reaches n ranks in log2(n) rounds, as in a broadcast.
@@ -68,12 +71,13 @@ def rounds_of(
 
     Args:
         holders: the ranks that have each shard.
-        wanted, nodes: the shard and the node of each rank.
+        wanted: for each component, the shard of each rank, or -1.
+        nodes: the node of each rank.
     """
     have = {shard: set(ranks) for shard, ranks in holders.items()}
     lacking: dict[int, list[int]] = {}
-    for rank, shard in enumerate(wanted):
-        if rank not in have[shard]:
+    for rank, shard in chain.from_iterable(map(enumerate, wanted)):
+        if shard >= 0 and rank not in have[shard]:
             lacking.setdefault(shard, []).append(rank)
     rounds = []
     while lacking:

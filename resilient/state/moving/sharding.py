@@ -10,7 +10,7 @@ whole model ("layers.7.weight"), a parameter can move to another pipeline stage.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import product
 from math import prod
 from typing import Any, NamedTuple, TypeAlias
@@ -21,9 +21,10 @@ from msgspec.structs import replace
 from resilient.errors import ConfigError
 from resilient.state.boxes import Even, MeshAxis, Span, divided
 from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.fingerprint import digest_of, id_of
+from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather_grouped
-from resilient.state.manifest import Entry, Manifest, Placement, StateDivision, with_parameter
+from resilient.state.manifest import Entry, Manifest, Mesh, with_parameter
+from resilient.state.moving.holders import ShardMap, TensorHolders, on_mesh, pieces_of
 from resilient.state.moving.reshard_plan import (
     Edges,
     Grid,
@@ -64,12 +65,14 @@ class Layouts(NamedTuple):
         entries: each describes the whole tensor.
         aliases: see `Manifest`.
         digest: is equal if all holders have the same tensors and the same boxes.
+        orders: of each holder; see `exchange`.
     """
 
     tensors: dict[str, TensorLayout]
     entries: dict[str, Entry]
     aliases: dict[str, str]
     digest: int = 0
+    orders: Mapping[int, tuple[int, ...]] = {}
 
     def find(self, name: str, parameter: str = "") -> str | None:
         """Return the name under which a tensor is listed, or None.
@@ -87,36 +90,20 @@ class Layouts(NamedTuple):
         self.entries[name] = entry
         self.tensors[name] = _layout_of(entry, whole(entry.shape, sorted(holders)))
 
-    def shards(self, world_size: int) -> list[int]:
-        """Return a number for each rank. Ranks with the same number have the same elements, so they
-        are replicas. The numbers begin at 0, in the order of the ranks."""
-        holders = {id(its.grid.holders): its.grid.holders for its in self.tensors.values()}.values()
-        found: dict[Any, int] = {}
-        return [
-            found.setdefault(tuple(tuple(its.cells_of(rank)) for its in holders), len(found))
-            for rank in range(world_size)
-        ]
+    def shard_map(self, mesh: Mesh, unfit: Container[str]) -> ShardMap:
+        """Return the shards that follow from the layouts of the ranks of a mesh.
 
-
-def divide(
-    place: Placement, division: StateDivision, shards: Sequence[int], rank: int, digest: int = 0
-) -> Placement:
-    """Return the placement of a rank in a state with shards.
-
-    Args:
-        place: has the mesh, the generation and the owners.
-        shards: the shard of each rank.
-        digest: that of the layouts, on a mesh.
-    """
-    _, dp, tp = place.mesh
-    return replace(
-        place,
-        division=division,
-        sharding_id=id_of(encode([division, place.mesh, digest])),
-        shard=shards[rank],
-        num_shards=max(shards) + 1,
-        is_leading=shards[rank] in shards[:: dp * tp],
-    )
+        Args:
+            unfit: the parameters that may differ between the ranks, whatever their layouts say.
+        """
+        ranks, found, tensors = range(prod(mesh)), {}, {}
+        for name, layout in self.tensors.items():
+            holders, entry = layout.grid.holders, self.entries[name]
+            if id(holders) not in found:
+                found[id(holders)] = pieces_of(tuple(holders.cells_of(r)) or None for r in ranks)
+            is_fit = entry.kind == "parameters" and name not in unfit
+            tensors[name] = TensorHolders(found[id(holders)], entry.num_bytes if is_fit else 0)
+        return on_mesh(mesh, tensors, [self.orders[rank] for rank in ranks], self.digest)
 
 
 def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int] = ()) -> Layouts:
@@ -125,8 +112,8 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
     Args:
         manifests: those that this rank has, by holder.
         group: None: this process is alone.
-        orders: for each optimizer, a checksum of the order of its parameters. They only go into the
-            digest. A part can be used as a whole only if these are the same, too.
+        orders: for each optimizer, a checksum of the order of its parameters. A part can be used
+            as a whole only if these are the same, too.
 
     Raises:
         ConfigError: holders have tensors with the same name, but different shapes or dtypes. All
@@ -136,10 +123,12 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
     tables = gather_grouped(own, _Holder, group)
     found: dict[str, list[tuple[Entry, Grid]]] = {}
     aliases: dict[str, str] = {}
+    of_holders: dict[int, tuple[int, ...]] = {}
     for data, holders in tables.items():
         table: _Table = decode(data, _Table)
         grids = _Grids(table.axes, holders)
         aliases = table.aliases | aliases
+        of_holders |= dict.fromkeys((holder.number for holder in holders), tuple(table.orders))
         for name, (entry, index) in table.entries.items():
             found.setdefault(name, []).append((entry, grids.grid(entry.shape, index)))
     return Layouts(
@@ -147,6 +136,7 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
         {name: its[0][0] for name, its in found.items()},
         {alias: name for alias, name in aliases.items() if alias not in found},
         digest_of(encode(tables)),
+        of_holders,
     )
 
 

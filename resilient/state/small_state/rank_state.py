@@ -21,9 +21,9 @@ ranks compare them from time to time, and after each fault. A value that has dif
 different from then on. One line names the values that could not be restored completely.
 
 Large fields are not in the record, because writing them at each step would take too long. They are
-a part of the snapshot, like parameters. If they differ between the ranks, the state of each rank is
-therefore a shard; see rank_shards.py. The buffers of modules are always in the snapshot. Those that
-differ between the ranks are in the record, too.
+a part of the snapshot, like parameters. If they differ between the ranks, they therefore need
+shards; see committed_step/replicas.py. The buffers of modules are always in the snapshot. Those
+that differ between the ranks are in the record, too.
 """
 
 from __future__ import annotations
@@ -549,9 +549,11 @@ class RankState:
             found.digests if found and found.layout == self._layout else () for found in records
         ]
 
-    def large_buffers(self) -> Tensors:
-        """Return the buffers that are too large for a record."""
-        modules = self._buffers().items()
+    def large_buffers(self, without: Collection[str]) -> Tensors:
+        """Return the buffers that are too large for a record, except for those of some modules."""
+        modules = (
+            pair for pair in self._buffers().items() if pair[0].removeprefix(PREFIX) not in without
+        )
         return {f"{name} {k}": v for name, module in modules for k, v in module.large().items()}
 
     def read_restored(self) -> RankSnapshot:
@@ -748,6 +750,7 @@ class RankState:
         snapshot: StateSnapshot,
         data: bytes | None,
         generators_of: tuple[int, bytes | None] | None = None,
+        owned: Collection[str] = (),
         *,
         is_shard: bool = False,
     ) -> None:
@@ -756,8 +759,9 @@ class RankState:
         Args:
             data: this rank's own record of this step. None: it is gone.
             generators_of: another rank and its record, whose generators this rank must share.
-            is_shard: the state has shards, so the large fields of the snapshot are meant for this
-                rank, whichever rank has made them.
+            owned: the objects whose large fields have come from the shard of their owner.
+            is_shard: the main component has shards, so the large fields of the snapshot are meant
+                for this rank, whichever rank has made them.
         """
         step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
         own = self._with_new_fields(record_of(data)) if data else None
@@ -777,7 +781,10 @@ class RankState:
         self._restore_generators(generators, rank, step)
         is_of_other = not is_shard and own is not None and own.rank != reference.rank
         if own is not None and step:
-            self._name_the_lost(step, own, is_of_other)
+            large = (key for key in self._differing if own.values.get(key) == b"")
+            self._name_the_lost(
+                step, own, [k for k in large if is_of_other and object_of(k) not in owned]
+            )
         # At step 0, the ranks do not know yet whether their large fields differ.
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
@@ -811,13 +818,12 @@ class RankState:
         lacking = set(self.of_some).difference(map(object_of, values))
         return {key: b"" for key in self._first if object_of(key) in lacking}
 
-    def _name_the_lost(self, step: int, own: RankRecord, is_of_other: bool) -> None:
+    def _name_the_lost(self, step: int, own: RankRecord, large: Iterable[str]) -> None:
         """Name the values that a rank cannot get back, although it has a record.
 
         Args:
-            is_of_other: the large fields come from another rank.
+            large: the large fields that differ between the ranks, and come from another one.
         """
-        large = [key for key in self._differing if is_of_other and own.values.get(key) == b""]
         if lost := {*self._lacking_in(own.values), *large, *own.lost}:
             self._note(
                 f"rank {self._rank}: nobody holds its own {_listed(lost)} at step {step}. These "

@@ -184,7 +184,7 @@ def test_an_overlooked_late_write_loses_the_step_and_is_known_afterwards():
 
 
 WAYS_OUT = {
-    "a copy": lambda process: process.context.protected.live.part_to_store(4),
+    "a copy": lambda process: process.context.protected.live.part_to_store(4, 0),
     "a stored record": lambda process: process.context.protected.memory.store_record(4),
     "a section": lambda process: process.steps.sections.begin("evaluation"),
     "a scan": lambda process: process.steps.check_finite(),

@@ -16,12 +16,12 @@ from resilient.state.moving import routes
 )
 def test_a_replica_comes_from_its_own_node_or_else_from_a_few_others(lacking, senders) -> None:
     sources = sorted(set(range(8000)).difference(lacking))
-    rounds = routes.rounds_of({0: sources}, [0] * 8000, [rank // 8 for rank in range(8000)])
+    rounds = routes.rounds_of({0: sources}, [[0] * 8000], [rank // 8 for rank in range(8000)])
     assert rounds == [{0: ([*senders], [*lacking])}]
 
 
 def test_the_state_of_one_rank_spreads_as_in_a_broadcast() -> None:
-    rounds = routes.rounds_of({0: [0]}, [0] * 64, [rank // 8 for rank in range(64)])
+    rounds = routes.rounds_of({0: [0]}, [[0] * 64], [rank // 8 for rank in range(64)])
     assert [its[0].receivers for its in rounds] == [
         [*range(n, 2 * n)] for n in (1, 2, 4, 8, 16, 32)
     ]
@@ -30,10 +30,10 @@ def test_the_state_of_one_rank_spreads_as_in_a_broadcast() -> None:
 
 def test_all_lost_shards_move_in_the_same_round() -> None:
     holders = {0: [2, 3], 1: [2, 3], 2: [2], 3: [3]}
-    assert routes.rounds_of(holders, range(4), [0, 0, 1, 1]) == [
+    assert routes.rounds_of(holders, [range(4)], [0, 0, 1, 1]) == [
         {0: ([2, 3], [0]), 1: ([2, 3], [1])}
     ]
-    assert routes.rounds_of({0: [0], 1: [1]}, range(2), [0, 0]) == []
+    assert routes.rounds_of({0: [0], 1: [1]}, [range(2)], [0, 0]) == []
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def submit(directory, part, world_size=1, *, is_stale=False, **options) -> list[
     with contextlib.suppress(OSError):
         checkpoint_writer.write_record(directory, part.manifest.step, 0, b"mine")
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
-        checkpoints.enter(0, 0, 0, [(0, 0)])
+        checkpoints.enter(0, 0, 0, [(0, [0])])
         request = DiskRequest(str(directory), world_size, **options)
         assert checkpoints.begin(StateCopy(part.manifest.step), part, request)
         if is_stale:
@@ -611,7 +611,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
             objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
         )
         protected.context.rank = protected.rank_state._rank = rank
-        protected.live.placement = Placement(mesh=(1, 3, 1))
+        protected.live.placements = (Placement(mesh=(1, 3, 1)),)
         protected.rank_state._layout = 1, 3, 1
         train(protected, objects, 1, 3)
         torch.manual_seed(50 + rank)

@@ -37,7 +37,8 @@ from resilient_run.helpers import peer_checkpoint
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 
-ALONE = (0, [(0, 0)])
+ALONE = (0, [(0, [0])])
+SIZES = dict.fromkeys(range(8), 5 << 20)
 
 
 def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
@@ -62,8 +63,8 @@ def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
     """As the only rank, which has agreed with itself that the memory is reserved."""
     checkpoints = MemoryCheckpoints(memory, 1, print)
     checkpoints.enter(0, 1, *ALONE)
-    assert not checkpoints.agree(1, checkpoints.report(1, num_bytes))
-    assert checkpoints.agree(2, checkpoints.report(2, num_bytes))
+    assert not checkpoints.agree(1, checkpoints.report(1, {0: num_bytes}))
+    assert checkpoints.agree(2, checkpoints.report(2, {0: num_bytes}))
     assert checkpoints.can_write
     return checkpoints
 
@@ -151,7 +152,7 @@ def test_a_state_that_has_grown_gets_larger_slots():
     checkpoints = ready(NodeMemory.create())
     large = state_of(3, 4 << 20)
     assert not begin(checkpoints, 3, large)
-    assert checkpoints.agree(4, checkpoints.report(4, 17 << 20))
+    assert checkpoints.agree(4, checkpoints.report(4, {0: 17 << 20}))
     assert begin(checkpoints, 4, large)
 
 
@@ -161,7 +162,7 @@ def test_the_first_checkpoint_comes_after_one_interval():
     written = [
         step
         for step in range(101, 161)
-        if checkpoints.is_due(step) and checkpoints.agree(step, checkpoints.report(step, 1000))
+        if checkpoints.is_due(step) and checkpoints.agree(step, checkpoints.report(step, {0: 1000}))
     ]
     assert written == [120, 140, 160]
 
@@ -171,14 +172,14 @@ def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
     memories = {node: NodeMemory.create() for node in dict(places)}
     ranks = [MemoryCheckpoints(memories[node], AUTOMATIC, print) for node, _ in places]
     for number, rank in enumerate(ranks):
-        rank.enter(0, AUTOMATIC, number, places)
+        rank.enter(0, AUTOMATIC, number, [(node, [shard]) for node, shard in places])
     return ranks
 
 
 def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
     for rank in ranks:
         rank.note_step(step)
-    of_all = reduce(Readiness.combine, [rank.report(step, 5 << 20) for rank in ranks])
+    of_all = reduce(Readiness.combine, [rank.report(step, SIZES) for rank in ranks])
     (agreed,) = {rank.agree(step, of_all) for rank in ranks}
     return agreed
 
@@ -197,8 +198,16 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
 
 @pytest.mark.parametrize(("racks", "sends"), [((0, 1, 0, 1), True), ((0, 1, 2, 3), False)])
 def test_a_shard_is_sent_if_all_its_replicas_are_in_one_rack(racks, sends):
-    places = [(0, 0), (1, 1), (2, 0), (3, 1)]
-    assert memory_checkpoint.role_of(0, places, racks, has_copies=True).sends == sends
+    places = [(0, [0]), (1, [1]), (2, [0]), (3, [1])]
+    assert memory_checkpoint.role_of(0, places, racks, has_copies=True).tasks[0].sends == sends
+
+
+def test_each_component_is_copied_once_on_a_node_and_sent_only_without_a_replica():
+    places = [(rank // 2, [rank, 4]) for rank in range(4)]
+    roles = [memory_checkpoint.role_of(rank, places, (), has_copies=True) for rank in range(4)]
+    sends = [{shard: task.sends for shard, task in role.tasks.items()} for role in roles]
+    assert sends == [{0: True, 4: False}, {1: True}, {2: True, 4: False}, {3: True}]
+    assert [bool(roles[rank].tasks[4].disk) for rank in (0, 2)] == [True, False]
 
 
 @pytest.mark.parametrize("puts_back", [False, True])
@@ -229,7 +238,7 @@ def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_b
     agree([checkpoints, other], 9)
     state = state_of(9)
     begin(other, 9, state)
-    assert other._copies[other._role.own]._may_change, "each rank now waits for its copies"
+    assert other._own_copies()[0]._may_change, "each rank now waits for its copies"
 
 
 @pytest.mark.parametrize("num_boxes", [1, 2])
@@ -267,7 +276,7 @@ class Ring:
         for memory in self.memories:
             memory.enter(self.generation)
         self.ranks = [MemoryCheckpoints(self.memories[node], 2, print) for node in nodes]
-        places = [(node, shard) for shard, node in enumerate(nodes)]
+        places = [(node, [shard]) for shard, node in enumerate(nodes)]
         gathered = []
 
         def gather(data: bytes) -> list[bytes]:
@@ -461,7 +470,7 @@ def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
 
     with closing(NodeMemory.create()) as memory:
         rank = MemoryCheckpoints(memory, AUTOMATIC, print)
-        rank.enter(9, AUTOMATIC, 0, [(0, 0), (1, 0), (2, 1)], 1, AUTOMATIC, racks)
+        rank.enter(9, AUTOMATIC, 0, [(0, [0]), (1, [0]), (2, [1])], 1, AUTOMATIC, racks)
         rank.keep_best(lambda _: [of_node(4, 8), of_node(4, 8), of_node(4)], None, 5)
         assert rank._whole == (0, step)
 

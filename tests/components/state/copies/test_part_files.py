@@ -103,7 +103,7 @@ def with_several_boxes(rank: int, directory: Path) -> None:
     dcp.load(loaded, storage_reader=dcp.HuggingFaceStorageReader(path))
     assert torch.equal(loaded["model.qkv"], full)
     assert torch.equal(read_object(Path(path))[1]["qkv"], full)
-    PartImage(state.live.part(1)).write(file := io.BytesIO())
+    PartImage(state.live.part_to_store(1, state.live.placement.shard)).write(file := io.BytesIO())
     of_image, _ = read_image(memoryview(bytearray(file.getvalue())))
     for part in (of_image, checkpoint_reader.load(directory, 1, rank)):
         assert torch.equal(part.tensors["model.qkv"], local)
