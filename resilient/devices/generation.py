@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
+from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.page import Page
 
@@ -19,7 +20,7 @@ class GenerationContext:
             Only `Loop.use_checkpoints` replaces it, before the state is restored.
         predecessor: the page of the process that had this rank before. It has the rank's own small
             state.
-        mesh: the sizes of the axes (pp, dp, tp), if the train function needs a mesh.
+        axes: those of the mesh, if the train function needs one.
     """
 
     generation: int
@@ -28,7 +29,12 @@ class GenerationContext:
     world_size: int
     resume_point: ResumePoint
     predecessor: Page | None = None
-    mesh: tuple[int, int, int] | None = None
+    axes: Axes | None = None
+
+    @property
+    def mesh(self) -> tuple[int, int, int] | None:
+        """The sizes (pp, dp, tp) of `axes`."""
+        return None if self.axes is None else self.axes.mesh
 
     @property
     def has_peers(self) -> bool:
@@ -44,15 +50,16 @@ class GenerationContext:
     def replica(self) -> tuple[int, int]:
         """The number of the replica to which this rank belongs, and the number of all replicas.
 
-        The data is divided among the replicas. With tensor or pipeline parallelism, a replica has
-        several ranks, which all get the same data.
+        The data is divided among the replicas. With tensor, pipeline or context parallelism, a
+        replica has several ranks, which all get the same data.
         """
-        if self.mesh is None:
-            return self.rank, self.world_size
-        _, dp, tp = self.mesh
-        return self.rank // tp % dp, dp
+        return self.replica_of(self.rank), self.axes.num_replicas if self.axes else self.world_size
+
+    def replica_of(self, rank: int) -> int:
+        """Return the number of the replica to which a rank belongs."""
+        return rank if self.axes is None else self.axes.place_of(rank)[0]
 
     @property
     def is_first_of_replica(self) -> bool:
         """Whether no rank with a lower number belongs to the same replica."""
-        return self.mesh is None or self.rank == self.replica[0] * self.mesh[2]
+        return self.axes is None or self.axes.place_of(self.rank)[1] == 0

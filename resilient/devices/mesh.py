@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import weakref
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, NoReturn
 
 from torch import nn
@@ -19,7 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.errors import ConfigError, StaleGeneration
 from resilient.patches import patch
-from resilient.torch_private.tensors import fsdp_modules, sharded_parameters
+from resilient.torch_private.tensors import fsdp_modules, fsdp_parameters, sharded_parameters
 
 # This is not a WeakSet, because it must contain several meshes that compare equal.
 _living: list[weakref.ref[DeviceMesh]] = []
@@ -106,6 +106,28 @@ def is_averaged_by_fsdp(module: nn.Module, data_axis: DeviceMesh) -> bool:
             )
         complete.add(id(mesh))
     return True
+
+
+def find_expert(module: nn.Module, replica_of: Callable[[int], int]) -> str:
+    """Return the name of a trained parameter that stays divided among replicas while it is used.
+
+    Such a parameter gets gradients from the samples of other ranks. "": there is none.
+    """
+    gathered = set(map(id, fsdp_parameters(module)))
+    is_across = functools.cache(functools.partial(_joins_replicas, replica_of))
+    for name, param in module.named_parameters():
+        placements = enumerate(getattr(param, "placements", ()) if param.requires_grad else ())
+        axes = [axis for axis, placement in placements if not placement.is_replicate()]
+        mesh = getattr(param, "device_mesh", None)
+        # The axis of FSDP comes before those that the script has used.
+        if any(is_across(mesh, axis) for axis in axes[id(param) in gathered :]):
+            return name
+    return ""
+
+
+def _joins_replicas(replica_of: Callable[[int], int], mesh: DeviceMesh, axis: int) -> bool:
+    ranks = mesh.mesh.movedim(axis, -1).reshape(-1, mesh.size(axis))[0].tolist()
+    return len(set(map(replica_of, ranks))) > 1
 
 
 def _refuse() -> NoReturn:

@@ -4,7 +4,7 @@ There are three cases:
 
 * The script has wrapped the module in `DistributedDataParallel`, or FSDP has sharded it. Then torch
   averages the gradients, and only the weights of the microbatches are applied here. The same holds
-  for the framework of a `Shard`.
+  for the framework of a `Shard`, and for whatever a script with `mesh=` does.
 * With `exact=True`, exact.py takes the place of DDP's reducer.
 * The module is one stage or one tensor-parallel part of a model, which `job.protect` finds among
   its objects. allreduce.py averages its gradients over the replicas of this part.
@@ -31,7 +31,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.devices.generation import GenerationContext
-from resilient.devices.mesh import is_averaged_by_fsdp
+from resilient.devices.mesh import find_expert, is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
 from resilient.gradients.allreduce import AllreduceReducer
@@ -54,6 +54,7 @@ class Gradients:
 
     Args:
         exact: the argument of `@resilient.train`.
+        has_own_mesh: the script has passed `mesh=`.
         clock: measures how long this rank waits in the reducer of DDP.
     """
 
@@ -63,6 +64,7 @@ class Gradients:
         device: torch.device,
         *,
         exact: bool,
+        has_own_mesh: bool = False,
         clock: StepClock,
     ) -> None:
         self._generation_context, self._device = generation_context, device
@@ -72,6 +74,7 @@ class Gradients:
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
         self._weights = LossWeights(generation_context.replica[1])
+        self._weights.weighs_losses = self._has_own_mesh = has_own_mesh
         self._share: float | None = None  # the weight of the newest microbatch of this step
         self._num_nodes = -1  # of autograd, when the loop got this microbatch
         self._has_named_weight = False
@@ -113,7 +116,7 @@ class Gradients:
         rank, world_size = context.replica
         if self.group is not None and ddp.process_group is not self.group:
             raise ConfigError("diloco= chooses the ranks of DDP: remove process_group=")
-        if self.group is None and ddp.process_group.size() != world_size:
+        if self.group is None and ddp.process_group.size() != world_size and not self._has_own_mesh:
             raise ConfigError(
                 f"DistributedDataParallel must average over all {world_size} replicas: remove "
                 'process_group= and device_mesh=, or pass device_mesh=job.mesh["dp"]'
@@ -148,7 +151,7 @@ class Gradients:
             data_axis: the axis "dp" of the mesh.
 
         Raises:
-            ConfigError: FSDP has sharded only a part of a module.
+            ConfigError: FSDP has sharded only a part of a module, or this would average experts.
         """
         _, num_replicas = self._generation_context.replica
         group = data_axis.get_group() if num_replicas > 1 else None
@@ -159,6 +162,13 @@ class Gradients:
             if trained and trained <= self._wrapped:
                 continue
             is_trained = bool(trained & stepped if optimizers else trained)
+            expert = find_expert(module, self._generation_context.replica_of) if is_trained else ""
+            if expert and not fsdp_modules(module):
+                raise ConfigError(
+                    f"{expert} is divided among the replicas, so its gradients cannot be averaged: "
+                    "describe the mesh with mesh= in place of parallel="
+                )
+            self._weights.weighs_losses |= bool(expert)
             if not is_trained or is_averaged_by_fsdp(module, data_axis):
                 self._weights.add_sharded(module)
                 if group is not None and not fsdp_modules(module):
@@ -242,6 +252,7 @@ class Gradients:
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         microbatch = batch.microbatches[index]
+        self._name_missed_weight()
         self._weights.weigh(microbatch.num_samples, batch.num_samples)
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
@@ -250,11 +261,28 @@ class Gradients:
             self._seed = batch.seed
             set_seed(mix(batch.seed, microbatch.number))
 
+    def _name_missed_weight(self) -> None:
+        """Say once if the last microbatch had no loss that could get its weight. Only the last
+        stage of a pipeline has a loss."""
+        context = self._generation_context
+        pp, _, _ = context.sizes
+        if self._weights.has_missed and pp == 1 and not self._has_named_weight:
+            self._has_named_weight = True
+            say(
+                f"rank {context.rank} has begun a backward pass at a tensor with several elements, "
+                "so its batch gets the wrong weight. Call backward() on a single number"
+            )
+
     @contextmanager
-    def accumulating(self) -> Iterator[None]:
-        """Treat all backward passes in this context as one. A pipeline schedule runs in it."""
+    def accumulating(self) -> Iterator[float]:
+        """Treat all backward passes in this context as one. A pipeline schedule runs in it.
+
+        Yields:
+            The factor that the gradient of each loss must get.
+        """
         held = [(its, its.hold()) for its in self._reducers if isinstance(its, AllreduceReducer)]
-        yield
+        with self._weights.by_hand() as factor:
+            yield factor
         for reducer, was_armed in held:
             reducer.release(was_armed)
 
@@ -289,6 +317,7 @@ class Gradients:
                 )
         for reducer in self._reducers:
             reducer.settle()
+        self._name_missed_weight()
         self._weights.settle()
         self._share = None
         self._end_microbatches()

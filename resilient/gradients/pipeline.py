@@ -11,7 +11,7 @@ All replicas run the same number of microbatches, because FSDP2 has collectives 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -44,6 +44,7 @@ class Pipeline:
         self._loader, self._parallel, self._gradients = loader, parallel, gradients
         self._target: Any = None  # of the local batch that is in the pipeline, without padding
         self._num_samples = 0  # of this batch
+        self._factor = 1.0  # of the gradients of its losses
 
     def step(self, *inputs: Any, target: Any, **options: Any) -> Tensor:
         """Run the forward and backward passes of a local batch, like `loss.backward()` with DDP.
@@ -58,7 +59,7 @@ class Pipeline:
         Returns:
             The mean loss of the local batch on the last stage, and zero on the other stages.
         """
-        with self._gradients.accumulating():
+        with self._gradients.accumulating() as self._factor:
             return self._run(self._schedule.step, inputs, target, options)
 
     def eval(self, *inputs: Any, target: Any, **options: Any) -> Tensor:
@@ -122,7 +123,10 @@ class Pipeline:
         if count < len(positions):
             output = _select(output, slice(count))
         target = _select(self._target, slice(start, start + count))
-        return self._loss_fn(output, target) * (num_real / self._num_samples)
+        loss = self._loss_fn(output, target) * (num_real / self._num_samples)
+        if self._factor != 1.0 and loss.requires_grad:
+            loss.register_hook(partial(torch.mul, other=self._factor))
+        return loss
 
 
 def _has_samples(value: Any) -> bool:

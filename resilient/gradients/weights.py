@@ -8,21 +8,35 @@ the first number of ranks, each real batch has the factor 1, and no gradient has
 
 The factor cannot be applied to the gradients of module outputs instead. If one module used the
 output of another one, the parameters of the latter would get the factor twice.
+
+An expert computes with the tokens of other replicas, whose factors may be other ones. So a job that
+may have experts gives the factor to the *loss*, which is each single number at which a backward
+pass begins. This misses a gradient that a module adds by itself, as for a hidden auxiliary loss.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
 from torch import nn
 from torch.autograd.graph import get_gradient_edge
 
-from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
+from resilient.torch_private.tensors import (
+    change_first_gradients,
+    is_dtensor,
+    local_tensor,
+    with_local_tensor,
+)
 
 
 class LossWeights:
     """Applies the weights to the gradients of modules, during one generation.
+
+    Attributes:
+        weighs_losses: the losses get the factor, and not the parameters.
 
     Args:
         world_size: number of the ranks that average gradients.
@@ -30,6 +44,9 @@ class LossWeights:
 
     def __init__(self, world_size: int) -> None:
         self._factor, self._world_size = 1.0, world_size
+        self.weighs_losses = False
+        self._patches: ExitStack | None = None
+        self._has_missed = False  # a backward pass has begun without a loss
         self._has_scaled = False  # since the last call of `weigh`
         self._handles: list[Any] = []
         self._weighed: dict[int, Any] = {}  # id of a parameter -> the object that has its hook
@@ -59,7 +76,12 @@ class LossWeights:
     @property
     def is_unused(self) -> bool:
         """Whether hooks still wait for the first gradient with the newest weight."""
-        return bool(self._weighed) and self._factor != 1.0 and not self._has_scaled
+        return bool(self._weighed or self._patches) and self._factor != 1.0 and not self._has_scaled
+
+    @property
+    def has_missed(self) -> bool:
+        """Whether a backward pass has needed the newest weight, but no loss has got it."""
+        return self._has_missed and not self._has_scaled
 
     def weigh(self, num_samples: float, num_global: float) -> None:
         """Set the weight for the next backward pass.
@@ -70,6 +92,12 @@ class LossWeights:
         """
         share, self._has_scaled = self._world_size * num_samples, False
         self._factor = 1.0 if share == num_global else share / num_global
+        self._has_missed = False
+        if self.weighs_losses:
+            if self._factor != 1.0 and self._patches is None:
+                self._patches = ExitStack()
+                change_first_gradients(self._scale_losses, self._patches)
+            return
         while self._factor != 1.0 and self._waiting:
             param, is_stage = self._waiting.pop()
             # The script may have frozen the parameter for a while, as GANs do with their critic.
@@ -84,7 +112,7 @@ class LossWeights:
 
     def _weigh_parameters(self, module: nn.Module, args: Any) -> None:
         """Register hooks for the gradients of the parameters that this module uses now."""
-        if self._factor == 1.0:
+        if self._factor == 1.0 or self.weighs_losses:
             return
         # Parameters of a submodule may not be gathered yet. Autograd does not use these shards, so
         # their hooks never run, and no gradient is multiplied twice.
@@ -92,6 +120,22 @@ class LossWeights:
             if param.requires_grad and id(param) not in self._weighed:
                 self._weighed[id(param)] = param
                 self._handles.append(param.register_hook(self._scale))
+
+    def _scale_losses(self, gradients: Sequence[Any]) -> Sequence[Any]:
+        self._has_missed = self._factor != 1.0
+        return [self._scale(g) if g is not None and g.shape in ((), (1,)) else g for g in gradients]
+
+    @contextmanager
+    def by_hand(self) -> Iterator[float]:
+        """Yield the factor that the caller must give to its losses, which get no other one."""
+        if not self.weighs_losses:
+            yield 1.0
+            return
+        factor, self._factor, self._has_scaled = self._factor, 1.0, True
+        try:
+            yield factor
+        finally:
+            self._factor = factor
 
     def _scale(self, grad: Any) -> Any:
         """Return the gradient, multiplied by the factor."""
@@ -106,10 +150,12 @@ class LossWeights:
 
     def settle(self) -> None:
         """End the step, because a later backward pass may use data that is not from the loader."""
-        self._factor = 1.0
+        self._factor, self._has_missed = 1.0, False
 
     def detach(self) -> None:
         """Remove all hooks, because the generation has ended."""
         for handle in self._handles:
             handle.remove()
-        self._handles, self._weighed, self._waiting = [], {}, []
+        if self._patches is not None:
+            self._patches.close()
+        self._handles, self._weighed, self._waiting, self._patches = [], {}, [], None

@@ -68,7 +68,7 @@ from resilient.state.objects.walk import ATOMS
 from resilient.state.small_state.rng import Generators, seed_rank
 from resilient.stderr import say
 from resilient.torch_private import ddp
-from resilient.torch_private.process_groups import backend_of, split_axis
+from resilient.torch_private.process_groups import backend_of, join_axes, split_axis
 from resilient.torch_private.tensors import mark_as_stepped, sharded_parameters
 
 Loader = TypeVar("Loader", bound=AnyLoader)
@@ -203,21 +203,23 @@ class TrainCall:
     def mesh(self) -> DeviceMesh:
         self.steps.check()
         if self._mesh is None:
-            sizes = self.generation_context.mesh
-            names = ("dp",) if sizes is None else ("pp", "dp", "tp")
-            shape = sizes or (self.generation_context.world_size,)
-            self._mesh = init_device_mesh(self.device.type, shape, mesh_dim_names=names)
+            axes, world_size = self.generation_context.axes, self.generation_context.world_size
+            names, sizes = (("dp",), (world_size,)) if axes is None else (axes.names, axes.sizes)
+            self._mesh = init_device_mesh(self.device.type, sizes, mesh_dim_names=names)
         return self._mesh
 
     def data_mesh(self) -> DeviceMesh:
-        sizes, parallel = self.generation_context.mesh, self.context.parallel
-        axis = self.mesh() if sizes is None else self.mesh()["dp"]
-        if sizes is None or parallel is None or isinstance(parallel.shard_data, bool):
-            return axis
+        axes, parallel, mesh = self.generation_context.axes, self.context.parallel, self.mesh()
+        if axes is None or parallel is None:
+            return mesh
+        if not axes.data_axes:
+            raise ConfigError("job.data_mesh needs data_axes: use an axis of job.mesh")
         if self._data_mesh is None:
-            shards = parallel.shards_of(*sizes)
-            names = "dp_replicate", "dp_shard"
-            self._data_mesh = split_axis(axis, (sizes[1] // shards, shards), names)
+            self._data_mesh = axis = join_axes(mesh, axes.data_axes)
+            if not isinstance(parallel.shard_data, bool):
+                shards = parallel.shards_of(*axes.mesh)
+                names = "dp_replicate", "dp_shard"
+                self._data_mesh = split_axis(axis, (axis.size() // shards, shards), names)
         return self._data_mesh
 
     def build(self, factory: Callable[[], Any]) -> Any:
@@ -558,7 +560,8 @@ class TrainCall:
             steps.gradients.add_unwrapped(objects)
             return None
         context.builds.drop_modules()  # a sharded module belongs to one generation
-        steps.gradients.add_protected(objects, self.mesh()["dp"])
+        if not context.has_own_mesh:
+            steps.gradients.add_protected(objects, self.mesh()["dp"])
         return generation_context.sizes
 
     def _check_fixed_size(self, name: str) -> None:
@@ -571,7 +574,7 @@ class TrainCall:
             )
         options = {
             "exact=True": context.exact,
-            "parallel=": context.parallel,
+            "mesh=" if context.has_own_mesh else "parallel=": context.parallel,
             "diloco=": self.steps.rounds,
             "--verify-every": context.protected.context.verify_every,
         }
@@ -648,6 +651,7 @@ class TrainCall:
             predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
             needs_first_weights=self._needs_first_weights,
+            equalizes=not self.context.has_own_mesh,
         )
 
     # ------------------------------------------------------------ in the loop

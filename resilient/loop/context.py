@@ -21,6 +21,7 @@ from resilient.loop.injector import Injector
 from resilient.loop.metrics import MetricsLog
 from resilient.protocol import wire
 from resilient.protocol.check_records import Trial
+from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CheckpointOptions
@@ -104,7 +105,7 @@ class ProcessContext:
         first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
             job began. The default size of the global batch follows from it.
         first_call: the values of the first call of the train function, also in an earlier start.
-        exact, parallel: the arguments of `@resilient.train`.
+        exact, parallel: the arguments of `@resilient.train`. `parallel` also stands for `mesh=`.
         has_result: the train function has returned something else than None.
         has_named_back_end: this process has said what it trains on, if that is its task.
         trial: the order of `resilient check`, if this command has started the job.
@@ -152,6 +153,15 @@ class ProcessContext:
     @property
     def page(self) -> Page:
         return self.client.page
+
+    def axes_of(self, mesh: tuple[int, int, int] | None) -> Axes | None:
+        """Return the axes for these sizes of a plan, or None if the script has asked for none."""
+        return None if self.parallel is None or mesh is None else self.parallel.axes_of(mesh)
+
+    @property
+    def has_own_mesh(self) -> bool:
+        """Whether the script has passed `mesh=`, and so keeps its replicas equal by itself."""
+        return self.parallel is not None and bool(self.parallel.listed)
 
     @property
     def may_resize(self) -> bool:

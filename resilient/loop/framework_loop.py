@@ -26,7 +26,8 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool 
     """See `Job.adapt`."""
     call.steps.check()
     if call.context.exact or call.generation_context.mesh is not None:
-        what = "exact=True" if call.context.exact else "parallel="
+        what = "mesh=" if call.context.has_own_mesh else "parallel="
+        what = "exact=True" if call.context.exact else what
         raise ConfigError(f"job.adapt() does not support {what}")
     call.steps.sections.are_repeated = True
     if call.loop_changes is not None:

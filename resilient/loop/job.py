@@ -82,7 +82,7 @@ class Job:
 
     @property
     def first_world_size(self) -> int:
-        """Number of ranks with which the training began. With `parallel=`, it counts the replicas.
+        """Number of ranks with which the training began. On a mesh, it counts the replicas.
 
         It stays the same on another number of ranks, and in a job that continues from a checkpoint.
         The global batch stays the same, too. So compute hyperparameters from this number.
@@ -94,8 +94,8 @@ class Job:
         """The `DeviceMesh` of all ranks. Each call of the train function gets a new one.
 
         With `parallel=`, it has the axes "pp" (pipeline stages), "dp" (replicas) and "tp" (tensor
-        parallelism). Some of them can have the size 1. Without `parallel=`, it has only the axis
-        "dp".
+        parallelism). Some of them can have the size 1. With `mesh=`, it has the axes that this
+        function returns. Otherwise it has only the axis "dp".
         """
         return self._call.mesh()
 
@@ -104,7 +104,7 @@ class Job:
         """The `DeviceMesh` for `fully_shard(module, mesh=...)`, which is the axis "dp" of `mesh`.
 
         If `shard_data` of `resilient.Parallel` is a number, the axis is split into the two axes
-        "dp_replicate" and "dp_shard".
+        "dp_replicate" and "dp_shard". With `mesh=`, its only axis joins all `data_axes`.
         """
         return self._call.data_mesh()
 

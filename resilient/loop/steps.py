@@ -217,7 +217,11 @@ class Steps:
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device, generation_context.world_size)
         self.gradients = Gradients(
-            generation_context, device, exact=context.exact, clock=self.clock
+            generation_context,
+            device,
+            exact=context.exact,
+            has_own_mesh=context.has_own_mesh,
+            clock=self.clock,
         )
         self.votes = Votes(context, generation_context, device, self._keep_rank_state)
         place = generation_context.generation, generation_context.rank

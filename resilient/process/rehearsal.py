@@ -219,7 +219,7 @@ def _call(
         order.local_rank,
         order.world_size,
         ResumePoint(ResumeKind.INITIAL, 0),
-        mesh=None if real.parallel is None else order.mesh,
+        axes=real.axes_of(order.mesh),
     )
     generators, excepthook = context.random_state.read(), sys.excepthook
     watch_meshes()

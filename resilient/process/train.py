@@ -20,7 +20,7 @@ import sys
 import threading
 import traceback
 import types
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar, overload
@@ -69,6 +69,7 @@ from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import FirstResult, Rereading
 from resilient.protocol.check_records import read_trial
+from resilient.protocol.mesh.axes import Axes, MeshFunction, list_meshes
 from resilient.protocol.mesh.layout import MeshLayout, choose
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -109,6 +110,7 @@ WRITER_WAIT_S = 30.0
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_USUAL_MAX_SLOTS = 16
 _Script = tuple[Callable[..., Any], dict[str, Any]]  # the train function and its arguments
 
 
@@ -122,6 +124,8 @@ def train(
     *,
     exact: bool = False,
     parallel: Parallel | None = None,
+    mesh: MeshFunction | None = None,
+    data_axes: Sequence[str] | None = None,
     diloco: DiLoCo | None = None,
     init_process_group: bool = True,
 ) -> Callable[[Callable[Concatenate[Job, P], R]], Callable[P, R]]: ...
@@ -132,6 +136,8 @@ def train(
     *,
     exact: bool = False,
     parallel: Parallel | None = None,
+    mesh: MeshFunction | None = None,
+    data_axes: Sequence[str] | None = None,
     diloco: DiLoCo | None = None,
     init_process_group: bool = True,
 ) -> Any:
@@ -160,13 +166,18 @@ def train(
             number of ranks. The page on exactness explains what this requires, and what it costs.
         parallel: sizes of tensor, pipeline and data parallelism that the model supports. `job.mesh`
             has one of these combinations, which depends on the number of ranks.
+        mesh: the long form of `parallel`, for any other mesh. This function gets a number of ranks,
+            and returns the size of each axis by its name, or None if this number does not fit. It
+            is called for all possible numbers before the training. `job.mesh` has these axes. The
+            script exchanges its gradients itself, as under torchrun.
+        data_axes: the names of the axes of `mesh` whose ranks get different samples.
         diloco: lets the nodes exchange their parameters only after each round of many steps.
         init_process_group: whether the process group exists when the function is called. If False,
             the function creates its process groups itself.
     """
     options = {"exact": exact, "parallel": parallel, "init_process_group": init_process_group}
     if fn is None:
-        return functools.partial(train, diloco=diloco, **options)
+        return functools.partial(train, mesh=mesh, data_axes=data_axes, diloco=diloco, **options)
 
     calls: list[None] = []
 
@@ -212,14 +223,15 @@ def train(
 
         try:
             try:
-                _check_options(exact, parallel, init_process_group)
-                _check_diloco(diloco, exact, parallel, init_process_group)
+                meshes = _meshes_of(parallel, mesh, data_axes)
+                _check_options(exact, meshes, init_process_group)
+                _check_diloco(diloco, exact, meshes, init_process_group)
                 _check_arguments(fn, args, kwargs)
             except ConfigError as mistake:
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
             with deterministic_kernels() if exact else nullcontext():
-                worker = _run(function, init_process_group, exact, parallel, (fn, arguments))
+                worker = _run(function, init_process_group, exact, meshes, (fn, arguments))
                 if worker is not None:
                     _trainings.end(result, worker.first_values)
                     del worker
@@ -312,21 +324,36 @@ def _check_arguments(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> 
         ) from None
 
 
-def _check_options(exact: bool, parallel: Parallel | None, init_process_group: bool) -> None:
-    if parallel is None:
-        return
-    if not isinstance(parallel, Parallel):
+def _meshes_of(
+    parallel: Parallel | None, mesh: MeshFunction | None, data_axes: Sequence[str] | None
+) -> Parallel | None:
+    """Return the meshes that these arguments of `train` allow, or None if they ask for none."""
+    if not isinstance(parallel, Parallel | None):
         raise ConfigError(
             f"parallel={parallel!r} must be a resilient.Parallel, as in "
             "parallel=resilient.Parallel(tensor=(2, 1))"
         )
+    if mesh is None and data_axes is None:
+        return parallel
+    settings = startup.read_settings()
+    num_slots = settings.num_slots or 1
+    # Other nodes may have more slots. Without an agent, the number of ranks is fixed.
+    max_ranks = settings.max_nodes * max(num_slots, _USUAL_MAX_SLOTS)
+    max_ranks = max_ranks or int(os.environ.get("WORLD_SIZE", "1"))
+    return (parallel or Parallel()).listing(list_meshes(mesh, data_axes, max_ranks, num_slots))
+
+
+def _check_options(exact: bool, parallel: Parallel | None, init_process_group: bool) -> None:
+    if parallel is None:
+        return
+    option = "mesh=" if parallel.listed else "parallel="
     if exact:
         raise ConfigError(
-            "exact=True does not support parallel=, because the results would depend on the "
+            f"exact=True does not support {option}, because the results would depend on the "
             "size of the mesh: remove one of them"
         )
     if not init_process_group:
-        raise ConfigError("parallel= does not support init_process_group=False: remove it")
+        raise ConfigError(f"{option} does not support init_process_group=False: remove it")
 
 
 def _check_diloco(
@@ -516,12 +543,12 @@ def _run_alone(
             "job instead of being recovered"
         )
     client = NoAgent()
-    mesh = _mesh_without_agent(parallel, world_size)
+    axes = _axes_without_agent(parallel, world_size)
     context = ProcessContext(
         client,
         _state(client.page, exact, parallel),
         Injector(None),
-        first_world_size=world_size if mesh is None else mesh[1],
+        first_world_size=world_size if axes is None else axes.num_replicas,
         exact=exact,
         parallel=parallel,
     )
@@ -531,7 +558,7 @@ def _run_alone(
     elif init_process_group:
         groups.join_alone(device)
     generation_context = GenerationContext(
-        0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), mesh=mesh
+        0, rank, local_rank, world_size, ResumePoint(ResumeKind.INITIAL, 0), axes=axes
     )
     call = TrainCall(context, generation_context, device)
     try:
@@ -546,7 +573,7 @@ def _run_alone(
     groups.leave(orderly=True)
 
 
-def _mesh_without_agent(parallel: Parallel | None, world_size: int) -> tuple[int, int, int] | None:
+def _axes_without_agent(parallel: Parallel | None, world_size: int) -> Axes | None:
     """Return the mesh for all ranks of a job without an agent.
 
     Raises:
@@ -557,12 +584,13 @@ def _mesh_without_agent(parallel: Parallel | None, world_size: int) -> tuple[int
     found = choose(parallel, {"": range(world_size)})
     if not isinstance(found, MeshLayout):
         raise ConfigError(found.reason)
+    axes = parallel.axes_of(found.mesh)
     if found.idle:
         raise ConfigError(
-            f"the mesh pp={found.pp} x dp={found.dp} x tp={found.tp} leaves {len(found.idle)} of "
-            f"{world_size} ranks idle: use {found.world_size} ranks, or resilient-run"
+            f"the mesh {axes} leaves {len(found.idle)} of {world_size} ranks idle: use "
+            f"{found.world_size} ranks, or resilient-run"
         )
-    return found.mesh
+    return axes
 
 
 def _state(
@@ -1037,7 +1065,9 @@ class _Worker:
         client, context = self._client, self._context
         client.page.act(Activity.JOINING)
         if (probation := start.resume_point.probation) and not probation.allows(context.parallel):
-            raise ConfigError("an update cannot change parallel=: stop the job, and start it again")
+            raise ConfigError(
+                "an update cannot change parallel= or mesh=: stop the job, and start it again"
+            )
         if context.parallel is not None and start.mesh is None:
             raise ConfigError("parallel= needs a resilient-run of the same release")
         os.environ.update(start.environment)
@@ -1077,7 +1107,7 @@ class _Worker:
             start.world_size,
             start.resume_point,
             predecessor,
-            None if context.parallel is None else start.mesh,
+            context.axes_of(start.mesh),
         )
         call = TrainCall(context, generation_context, device)
         call.steps.after_commit.append(functools.partial(self._note_needed_memory, device))

@@ -95,6 +95,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         new_processes: no process calls the train function twice.
         adapts: the main module is the train function.
         resizing_option: the option with which the number of ranks may change, or "".
+        max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
         shelf_paths: the files of the `Shelf` with the code versions.
         job_directory: the temporary directory of the job on this node. "": there is none.
         training: the number of the training that this job runs.
@@ -114,6 +115,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     new_processes: bool = False
     adapts: bool = False
     resizing_option: str = ""
+    max_nodes: int = 0
+    num_slots: int = 0
     shelf_paths: tuple[str, ...] = ()
     job_directory: str = ""
     training: int = 1

@@ -126,6 +126,7 @@ class Protected:
         predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
         needs_first_weights: bool = False,
+        equalizes: bool = True,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -141,6 +142,7 @@ class Protected:
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
             needs_first_weights: see `RankOptions`.
+            equalizes: see `RankContext`.
 
         Returns:
             The number of committed steps.
@@ -155,6 +157,7 @@ class Protected:
         self.memory.stop()
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
+        self.context.equalizes = equalizes
         self.sections.include(resume_point.version)
         params = registry.parameters.values()
         for param in () if registry.shards else params:  # a framework may keep buffers there

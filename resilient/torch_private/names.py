@@ -45,7 +45,7 @@ NEEDED: Names = {
     "torch.distributed.distributed_c10d:": "_new_process_group_helper "
     "_unregister_all_process_groups _update_default_pg",
     "torch.distributed.distributed_c10d:_world": " ".join(("group_count", *WORLD_TABLES[:-1])),
-    "torch.distributed:DeviceMesh": "_unflatten",
+    "torch.distributed:DeviceMesh": "_flatten _unflatten",
     "torch.distributed:ProcessGroup": "_device_types _get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "options",
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
@@ -53,7 +53,7 @@ NEEDED: Names = {
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
     # tensors.py, and `plain_storage` of interception.py
     "torch:": "_assert_async _disable_dynamo",
-    "torch:autograd": "_profiler_enabled",
+    "torch:autograd": "_engine_run_backward _profiler_enabled",
     "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
     "_post_accumulate_grad_hooks _version",
     "torch:UntypedStorage": "_cdata",
@@ -70,6 +70,8 @@ NEEDED: Names = {
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
+    "torch/distributed/fsdp/_fully_shard/_fsdp_state": "_fsdp_param_groups",
+    "torch/distributed/fsdp/_fully_shard/_fully_shard": "_get_fsdp_state",
     "torch/distributed/tensor/_api": "_local_tensor _spec",
     "torch/distributed/tensor/_random": "_rng_tracker",
     "torch/distributed/tensor/placement_types": "_StridedShard",

@@ -161,6 +161,11 @@ def is_single_message(work: Any) -> bool:
     return work._get_op_type() in _SEND_AND_RECEIVE
 
 
+def join_axes(mesh: Any, names: tuple[str, ...]) -> Any:
+    """Return a mesh with one axis over the ranks of these axes."""
+    return mesh[names]._flatten() if len(names) > 1 else mesh[names]
+
+
 def split_axis(mesh: Any, sizes: tuple[int, ...], names: tuple[str, ...]) -> Any:
     """Return a mesh with several axes over the same ranks as a mesh with one axis."""
     return mesh._unflatten(0, sizes, names)

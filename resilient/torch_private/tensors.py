@@ -6,8 +6,8 @@ from __future__ import annotations
 import os
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import repeat
 from operator import attrgetter
 from types import CellType
@@ -17,6 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.utils import _python_dispatch, _pytree
+
+from resilient.patches import around, patch
 
 tree_leaves, tree_map = _pytree.tree_leaves, _pytree.tree_map
 """The functions for values in nested containers. They have no public name in torch 2.13."""
@@ -317,6 +319,23 @@ count_nodes: Callable[[], int] = torch._C._autograd._get_sequence_nr
 current_backward: Callable[[], int] = torch._C._current_graph_task_id
 """Return the number of the backward pass that calls this hook. A nested one has its own number."""
 
+
+def change_first_gradients(
+    change: Callable[[Sequence[Any]], Sequence[Any]], until: ExitStack
+) -> None:
+    """Pass the gradients with which each call of `backward` begins through a function.
+
+    This leaves out `torch.autograd.grad`, and a backward pass within another one.
+    """
+
+    def run(below: Any, outputs: Any, gradients: Any, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("accumulate_grad") and current_backward() < 0:
+            gradients = tuple(change(gradients))
+        return below(outputs, gradients, *args, **kwargs)
+
+    patch(torch.autograd, "_engine_run_backward", around(run), until=until)
+
+
 running_node: Callable[[], Any] = torch._C._current_autograd_node
 """Return the node of the graph that autograd executes now on this thread, or None."""
 
@@ -372,6 +391,13 @@ def fsdp_modules(module: nn.Module) -> list[Any]:
     # The import is slow, and a script that uses FSDP has already made it.
     kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     return [part for part in module.modules() if isinstance(part, kind)]
+
+
+def fsdp_parameters(module: nn.Module) -> list[nn.Parameter]:
+    """Return the sharded parameters that FSDP gathers, and not those that it ignores."""
+    states = (part._get_fsdp_state() for part in fsdp_modules(module))
+    groups = (group for state in states for group in state._fsdp_param_groups)
+    return [param.sharded_param for group in groups for param in group.fsdp_params]
 
 
 def is_profiling() -> bool:

@@ -35,6 +35,7 @@ from resilient.stderr import one_line, printable
 from resilient_run.decisions.faults.policy import CONFIG_ERROR, explain, root_cause
 from resilient_run.decisions.job.coordinator import UNVERIFIED
 from resilient_run.decisions.job.machines import NODE_EXCLUDED, RENEWED
+from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.outages.trials import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.decisions.updates import OTHER_CODE
@@ -108,6 +109,7 @@ class Console:
         self._summarizer = Summarizer()  # so a recovery has the same duration as in the report
         self._told: set[FaultKind | Worker | None] = set()  # what was named since the last plan
         self._has_told_set_up, self._told_network = is_program, False
+        self._told_advice = {""}
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
         self._awaited_outage = ""  # the kind of error of the last line about the current outage
@@ -301,6 +303,9 @@ class Console:
     def _tell_published(self, plan: Plan, before: JobState, committed_step: int) -> None:
         """Print from where a generation continues."""
         point, self._told, self._told_network = plan.resume_point, set(), False
+        if (line := advice(plan)) not in self._told_advice:
+            self._told_advice.add(line)
+            self.say(line)
         if plan.generation == 0:
             if point.kind is ResumeKind.DISK:
                 self.say(f"continuing from step {point.step}, from disk")

@@ -20,7 +20,7 @@ def summary_to_json(summary: Summary) -> dict[str, Any]:
         "num_steps": summary.num_steps,
         "num_generations": summary.num_generations,
         "world_size": summary.world_size,
-        "meshes": [{**asdict(use), "text": use.text} for use in summary.meshes],
+        "meshes": [asdict(use) for use in summary.meshes],
         "startup_s": summary.startup_s,
         "training_s": summary.training_s,
         "lost_s": summary.lost_s,

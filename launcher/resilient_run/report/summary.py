@@ -50,7 +50,7 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.faults.policy import root_cause
 from resilient_run.decisions.job.failover import FailoverInputs
-from resilient_run.decisions.members.placement import in_words, is_chosen
+from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, TookOver
 
 
@@ -128,19 +128,17 @@ class MeshUse:
 
     Attributes:
         mesh: its sizes (pp, dp, tp).
+        text: its axes and its idle slots, for people.
         num_steps: number of steps that are known to be committed after the first one.
         seconds: duration of these steps, with the work between them, such as an evaluation.
     """
 
     generation: int
     mesh: tuple[int, int, int]
+    text: str
     num_idle: int = 0
     num_steps: int = 0
     seconds: float = 0.0
-
-    @property
-    def text(self) -> str:
-        return in_words(self.mesh, self.num_idle)
 
 
 @dataclass(frozen=True)
@@ -477,7 +475,9 @@ class Summarizer:
             self.doubted_step = max(self.doubted_step, self.persisted_step or 0, spike.step)
             self.persisted_step = point.step if point.kind is ResumeKind.DISK else None
         if plan.mesh and is_chosen(plan):
-            self.meshes[self.generation] = MeshUse(self.generation, plan.mesh, len(plan.idle))
+            self.meshes[self.generation] = MeshUse(
+                self.generation, plan.mesh, show(plan), len(plan.idle)
+            )
         self.first_step, self.step = None, plan.resume_point.step
         if self.entered_s is None:
             self.entered_s, self.resumed_step = now_s, plan.resume_point.step

@@ -143,6 +143,8 @@ def of_settings(
         new_processes=options.new_processes or options.adapt,
         adapts=options.adapt,
         resizing_option=_resizing_option(options),
+        max_nodes=options.config.max_nodes,
+        num_slots=options.num_slots,
         shelf_paths=shelf.paths,
         job_directory=options.launch.scratch,
         training=options.config.training.number,

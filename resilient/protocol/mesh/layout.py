@@ -25,6 +25,8 @@ estimates.
 If several meshes are equally fast, the one with more replicas is chosen, then the one with the
 smaller tp, and then the one with the smaller pp.
 
+Nothing is known about the speed of the meshes of `mesh=`, so the one with the most ranks is chosen.
+
 **The slots** get their places by these rules, in this order:
 
 1. The replicas of a stage are on at least two nodes, so that a replica of each shard survives the
@@ -52,6 +54,9 @@ from resilient.protocol.model import Slot
 
 TENSOR_EFFICIENCY = 0.9
 """The part of its speed that a slot keeps with each doubling of the tensor-parallel degree."""
+
+MIN_GAIN = 1.2
+"""A depth of the pipeline is worth a line if it is estimated to be so many times as fast."""
 
 
 class Mesh(NamedTuple):
@@ -152,9 +157,39 @@ def fastest(parallel: Parallel, num_slots: Mapping[str, int]) -> tuple[float, Me
     return _fastest(parallel, sizes) or Refusal(_why_none(parallel, sizes))
 
 
+def advice_on_depth(parallel: Parallel, num_slots: Mapping[str, int]) -> str:
+    """Return a line about a depth of the pipeline that would be much faster on these slots, but
+    that the script has not allowed. Return "" if there is none.
+
+    A shallower pipeline than all allowed ones is left out, because its stages may not fit.
+
+    Args:
+        num_slots: see `fastest`.
+    """
+    sizes = Counter(number for number in num_slots.values() if number)
+    now, allowed = _fastest(parallel, sizes), parallel.pipeline
+    if now is None or parallel.listed or allowed == (1,):
+        return ""
+    estimated = replace(parallel, step_s=())  # measured times cannot judge another depth
+    deepest = min(parallel.num_layers or 2 * max(allowed), _num_groups(sizes, 1))
+    depths = (pp for pp in range(min(allowed), deepest + 1) if pp not in allowed)
+    found = (_fastest(replace(estimated, pipeline=(*allowed, pp)), sizes) for pp in depths)
+    rates = [(rate, -mesh.pp) for rate, mesh in filter(None, found) if mesh.pp not in allowed]
+    rate, negated = max(rates, default=(0.0, 0))
+    more = tuple(sorted((*allowed, -negated)))
+    if (gain := rate / expected_throughput(parallel, now[1])) < MIN_GAIN:
+        return ""
+    return (
+        f"a pipeline of {-negated} stages would be about {gain - 1:.0%} faster on the remaining "
+        f"slots. If the model can be divided so, write pipeline={more}"
+    )
+
+
 def expected_throughput(parallel: Parallel, mesh: tuple[int, int, int]) -> float:
     """Return the estimated throughput of a mesh, in slots that have the whole model."""
     pp, dp, tp = mesh
+    if parallel.listed:
+        return float(pp * dp * tp)
     total = parallel.pipeline_microbatches * (parallel.max_replicas or dp)
     layers = parallel.num_layers or pp
     stages = layers / -(-layers // pp)
@@ -202,6 +237,8 @@ def _least_replicas(parallel: Parallel, pp: int, tp: int) -> int | None:
 
 def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh] | None:
     """Return the mesh with the highest throughput, and this throughput; None if no mesh fits."""
+    if parallel.listed:
+        return _largest_listed(parallel, sizes)
     measured = _measured(parallel)
 
     def worth(mesh: Mesh) -> tuple[float, int, int, int]:
@@ -230,12 +267,31 @@ def _fastest(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh]
     return worth(best)[0], best
 
 
+def _largest_listed(parallel: Parallel, sizes: Mapping[int, int]) -> tuple[float, Mesh] | None:
+    """Do the work of `_fastest` for the meshes of a function."""
+    found = []
+    for series in parallel.listed:
+        tp = series.group_size
+        axes = series.largest(_num_groups(sizes, tp) * tp)
+        if axes is not None and axes.world_size >= parallel.min_world_size:
+            pp, _, _ = axes.mesh
+            mesh = Mesh(pp, axes.world_size // (pp * tp), tp)
+            found.append((expected_throughput(parallel, mesh), mesh))
+    return max(found, default=None)
+
+
 def _why_none(parallel: Parallel, sizes: Mapping[int, int]) -> str:
     """Say why no mesh fits. The text describes the mesh that lacks the fewest slots, and what would
     fit."""
     fullest = max(sizes, default=0)
     if not fullest:
         return "no layout fits: no slot is alive: wait for a node"
+    if parallel.listed:
+        limit = f" and at least {parallel.min_world_size}" * (parallel.min_world_size > 1)
+        return (
+            f"no layout fits: mesh= has no mesh with at most {_num_groups(sizes, 1)}{limit} ranks "
+            "for the slots that are there: allow a smaller mesh, or wait for more slots"
+        )
     lacking: list[tuple[int, int, int, int]] = []
     for pp, tp in _pairs(parallel):
         least = _least_replicas(parallel, pp, tp)

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from resilient.errors import ConfigError
+from resilient.protocol.mesh.axes import Axes, MeshSeries
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Parallel:
             copies go to the memory of another node. 0: never. None: the interval follows from their
             measured cost. With a number, the training waits if the last copy has not arrived when
             the next one is due.
+        listed: the meshes of `mesh=`, which `resilient.train` enters here. Leave it empty.
 
     Raises:
         ConfigError: an argument is wrong, or no number of ranks could satisfy all of them.
@@ -61,6 +63,7 @@ class Parallel:
     max_replicas: int | None = None
     step_s: tuple[tuple[int, int, int, float], ...] = ()
     copy_every: int | None = None
+    listed: tuple[MeshSeries, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("tensor", "pipeline"):
@@ -81,6 +84,26 @@ class Parallel:
         object.__setattr__(self, "step_s", self._measured())
         self._check_model()
         self._check_reach()
+
+    def listing(self, listed: tuple[MeshSeries, ...]) -> Parallel:
+        """Return these options with the meshes of a function in place of the usual ones.
+
+        Raises:
+            ConfigError: an option describes the usual meshes.
+        """
+        kept = ("min_world_size", "pipeline_microbatches", "copy_every")
+        if self != Parallel(**{name: getattr(self, name) for name in kept}):
+            raise ConfigError(f"with mesh=, parallel= may set only {either(list(kept))}")
+        stages = tuple(sorted({series.first.mesh[0] for series in listed}))
+        # Nothing says which ranks are replicas, so none of them is moved to another node.
+        return replace(self, pipeline=stages, shard_data=True, listed=listed)
+
+    def axes_of(self, mesh: tuple[int, int, int]) -> Axes:
+        """Return the axes that the script gets in a generation with the sizes (pp, dp, tp)."""
+        num_ranks = math.prod(mesh)
+        found = (series.largest(num_ranks) for series in self.listed)
+        fitting = (axes for axes in found if axes and axes.world_size == num_ranks)
+        return next(fitting, Axes.usual(mesh))
 
     def shards_of(self, pp: int, dp: int, tp: int) -> int:
         """Return how many ranks of the data axis share a copy of the state, in a mesh that fits.

@@ -31,6 +31,7 @@ from resilient.state.manifest import StateDivision
 from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.holders import ShardMap
 from resilient.state.moving.restore import Restoration
+from resilient.state.moving.sharding import Layouts
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import object_of
@@ -73,11 +74,12 @@ class Replicas:
         self.must_compare = False
         self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
+        self._layouts: Layouts | None = None  # of a mesh whose replicas the script keeps equal
         self._has_named_large = False
         self._said: set[str] = set()
 
     def release(self) -> None:
-        self._unused, self.must_compare = None, False
+        self._unused, self._layouts, self.must_compare = None, None, False
 
     @property
     def _is_whole(self) -> bool:
@@ -88,6 +90,7 @@ class Replicas:
         """Compare the ranks in the next step if the restored one had no replicas that could
         differ."""
         has_peers = self._context.world_size > 1
+        self._layouts = None if self._context.equalizes else restoration.layouts
         self.must_compare = restoration.had_no_replicas and has_peers and self._is_whole
         if self.must_compare or self._live.placement.was_resized:
             self._unused = rank_shards.UnusedStates(registry)
@@ -240,6 +243,8 @@ class Replicas:
         is_first, self.must_compare = self.must_compare, False
         if registry is None or committed is None or group is None:
             return
+        if self._layouts is not None and committed.step <= FIRST_STEPS:
+            shard_checks.check_replicas(registry, self._layouts, live.placement.mesh, group)
         if not self._is_whole:
             self._compare_common(registry)
             return

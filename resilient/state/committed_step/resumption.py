@@ -112,7 +112,7 @@ class Resumption:
         self._memory.enter(place.generation, point.step)
         rank_state.begin_sending(point.step, predecessor)
         if is_initial:
-            restoration.begin()
+            restoration.begin(equalizes=context.equalizes)
         else:
             self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
         self.needed = point if restoration.reads_memory else None

@@ -288,5 +288,11 @@ def _limit(registry: ProtectedObjects, survey: _Survey, num_ranks: int) -> tuple
     if slices:
         return f"the job cannot continue, because only the optimizer can divide {slices[0]}", True
     if conflicts:
-        return f"each rank keeps its own {conflicts[0]}, and that of a missing rank is lost", False
+        loss = f"each rank keeps its own {conflicts[0]}, and that of a missing rank is lost"
+        if conflicts[0] in registry.parameters:
+            loss += (
+                ". If its shape depends on the number of ranks, as that of experts does, the job "
+                "cannot continue: make it a DTensor, and pass mesh="
+            )
+        return loss, False
     return "", False

@@ -156,6 +156,7 @@ class Restoration:
 
     Attributes:
         shard_map: that of the new generation, after `describe`.
+        layouts: those of the new modules, if they are on a mesh.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         reads_arena: a shard comes from the arena of a dead rank, after `load`.
@@ -183,7 +184,7 @@ class Restoration:
         self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
         self._group, self._has_peers = group, group is not None and place.world_size > 1
         self._place, self._size = place, place.world_size
-        self._layouts: Layouts | None = None
+        self.layouts: Layouts | None = None
         self.shard_map = holders.whole(place.mesh, self._size, {})
         if registry.is_sharded:
             self._divide_by_layouts()
@@ -200,9 +201,9 @@ class Restoration:
         """Take the shards that follow from the placements of the tensors. Collective."""
         registry = self._registry
         shard_checks.check_protectable(registry)
-        self._layouts = exchange({self._rank: self._modules().manifest}, self._group, self._orders)
-        unfit = set(shard_checks.undivided_declared(registry, self._layouts.entries))
-        self.shard_map = self._layouts.shard_map(self._place.mesh, unfit)
+        self.layouts = exchange({self._rank: self._modules().manifest}, self._group, self._orders)
+        unfit = set(shard_checks.undivided_declared(registry, self.layouts.entries))
+        self.shard_map = self.layouts.shard_map(self._place.mesh, unfit)
         # The holders of a common component may have turned out to differ; see replicas.py.
         if (joined := self.shard_map.without_common()).sharding_id == self._old_id:
             self.shard_map = joined
@@ -334,15 +335,21 @@ class Restoration:
 
     # ------------------------------------------------------------ moving
 
-    def begin(self) -> None:
+    def begin(self, *, equalizes: bool) -> None:
         """Begin at step 0. On a mesh, all replicas take the values of the first one.
 
         Without a mesh, DDP has already made the modules equal that the script wants to be equal.
+
+        Args:
+            equalizes: False: the replicas must be equal already.
         """
-        if self._layouts is None:
+        if self.layouts is None:
             return
         registry = self._registry
         shard_checks.check_groups(registry, self._group)
+        if not equalizes:
+            shard_checks.check_replicas(registry, self.layouts, self._place.mesh, self._group)
+            return
         shard_map, rank, parts = self.shard_map, self._rank, {}
         firsts = {shard: ranks[:1] for shard, ranks in shard_map.holders.items()}
         for placement in self.placements:
@@ -358,9 +365,9 @@ class Restoration:
 
     def _check(self, loaded: StateSnapshot) -> None:
         """Compare the state of the ranks, if they have a mesh. Collective."""
-        if self._layouts is not None:
+        if self.layouts is not None:
             mesh = self._place.mesh
-            shard_checks.check_restored(self._registry, self._layouts, mesh, loaded, self._group)
+            shard_checks.check_restored(self._registry, self.layouts, mesh, loaded, self._group)
 
     def load(
         self, step: int, holdings: Holdings, note: Callable[[str], None], *, is_start: bool

@@ -213,6 +213,23 @@ def check_restored(
         raise CheckpointCorrupt(f"the state is inconsistent: {problem}", step=part.step)
 
 
+def check_replicas(registry: ProtectedObjects, layouts: Layouts, mesh: Mesh, group: Any) -> None:
+    """Raise ConfigError if the script has not kept the replicas on its own mesh equal. Collective.
+
+    A recovery would fail then. Only samples are compared.
+    """
+    _check_stages(registry, layouts, mesh)
+    state = registry.read_tensors()
+    own = set(undivided_declared(registry, registry.entries))  # see `check_declared`
+    state.parameters = {key: one for key, one in state.parameters.items() if key not in own}
+    if problem := _find_inconsistency(state, layouts, [], group):
+        raise ConfigError(
+            f"{problem}. With mesh=, the script must give them the same first values and average "
+            "their gradients. Make a tensor that is meant to differ, such as the experts of a "
+            "rank, a sharded DTensor"
+        )
+
+
 def _find_inconsistency(state: StateSnapshot, layouts: Layouts, lost: list[str], group: Any) -> str:
     """Return what is wrong with the tensors of all ranks, or "". Collective.
 

@@ -339,9 +339,8 @@ class ProtectedObjects:
         check_tensor(tensor, key)
         if not (self.is_sharded or self.shards) and hasattr(tensor, "device_mesh"):
             raise ConfigError(
-                f"{key} is a {type(tensor).__name__}, but FSDP2 has not sharded it over all ranks: "
-                "say which meshes are allowed with "
-                "@resilient.train(parallel=resilient.Parallel(...))"
+                f"{key} is a {type(tensor).__name__}, but FSDP2 alone has not sharded the model: "
+                "say which meshes are allowed, with parallel= or mesh= of @resilient.train"
             )
 
     # ------------------------------------------------------------ reading

@@ -769,7 +769,7 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
     Args:
         template: the plan without its members.
     """
-    assert state.plan is not None
+    assert state.plan is not None and state.parallel is not None
     placed = lay_out(state, chosen)
     assert isinstance(placed, PlacedMesh)  # too_few() has checked that a mesh fits
     begins = template.resume_point.kind is ResumeKind.INITIAL
@@ -783,11 +783,12 @@ def _with_mesh(state: JobState, chosen: Membership, template: Plan) -> Plan | En
     if resume_point is None:
         why = f"no rank in the mesh has the state of step {template.resume_point.step}"
         return Ending(Outcome.UNRECOVERABLE, why)
+    axes = state.parallel.axes_of(placed.layout.mesh)
     return replace(
         template,
         runs=runs_of(placed.members),
         resume_point=_with_history(state, resume_point),
-        first_world_size=state.plan.first_world_size or placed.layout.dp,
+        first_world_size=state.plan.first_world_size or axes.num_replicas,
         mesh=placed.layout.mesh,
         idle=placed.idle,
         parallel=state.parallel,

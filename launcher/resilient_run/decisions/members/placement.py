@@ -21,7 +21,14 @@ from dataclasses import dataclass
 from itertools import chain
 
 from resilient.errors import ConfigError
-from resilient.protocol.mesh.layout import Mesh, MeshLayout, Refusal, choose, fastest
+from resilient.protocol.mesh.layout import (
+    Mesh,
+    MeshLayout,
+    Refusal,
+    advice_on_depth,
+    choose,
+    fastest,
+)
 from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
 from resilient.protocol.model import (
     Group,
@@ -207,20 +214,25 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
 
 def show(plan: Plan) -> str:
     """Return a text like "pp 2 x dp 1 x tp 2, 3 slots idle", or "" without a mesh."""
-    return "" if plan.mesh is None else in_words(plan.mesh, len(plan.idle))
+    if plan.mesh is None:
+        return ""
+    num_idle = len(plan.idle)
+    idle = f", {num_idle} slot{'s' * (num_idle > 1)} idle" if num_idle else ""
+    return f"{(plan.parallel or FULLY_SHARDED).axes_of(plan.mesh)}{idle}"
+
+
+def advice(plan: Plan) -> str:
+    """Return the result of `advice_on_depth` if the plan leaves slots idle, and else ""."""
+    if plan.parallel is None or not plan.idle:
+        return ""
+    slots = chain((member.slot for member in plan.members), plan.idle)
+    return advice_on_depth(plan.parallel, _counts(slots))
 
 
 def is_chosen(plan: Plan) -> bool:
     """Return whether the plan has a mesh that people should hear of. A job whose state is only
     sharded has the mesh of plain data parallelism, which its script has not asked for."""
     return plan.mesh is not None and (plan.parallel != FULLY_SHARDED or bool(plan.idle))
-
-
-def in_words(mesh: tuple[int, int, int], num_idle: int) -> str:
-    """Return a text like that of `show`."""
-    pp, dp, tp = mesh
-    idle = f", {num_idle} slot{'s' * (num_idle > 1)} idle" if num_idle else ""
-    return f"pp {pp} x dp {dp} x tp {tp}{idle}"
 
 
 def place_of(plan: Plan, shard: int, num_shards: int) -> str:
@@ -230,7 +242,7 @@ def place_of(plan: Plan, shard: int, num_shards: int) -> str:
     Shards are numbered in the order of the first ranks that have them.
     """
     layout = layout_of(plan)
-    if layout is None or not 0 <= shard < num_shards:
+    if layout is None or not 0 <= shard < num_shards or (plan.parallel and plan.parallel.listed):
         return ""
     pp, _, tp = layout.mesh
     if num_shards == layout.world_size:

@@ -1,0 +1,125 @@
+"""Expert and context parallelism on the meshes of `mesh=` compute what they do under torchrun."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from resilient.state.copies import checkpoint_reader
+from resilient.state.copies.checkpoint_files import read_index, step_dir
+from resilient_run.commands.export import export
+from tests.jobs.recovery.harness import Run, final_state
+from tests.jobs.recovery.nodes import Nodes
+from tests.jobs.recovery.sharding.own_mesh_script import NUM_STEPS
+from tests.support.forms import gpu_sample, slow
+from tests.support.torchrun import torchrun
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.any_device
+
+SCRIPT = Path(__file__).with_name("own_mesh_script.py")
+ROUNDING = 2e-6
+
+
+@pytest.fixture
+def plain(references):
+    """Return a function that returns the weights of a run on four ranks of torchrun."""
+
+    def get(*arguments: str) -> dict[str, torch.Tensor]:
+        def make(out: Path) -> None:
+            torchrun(SCRIPT, "--out", out, *arguments, "plain", num_ranks=4)
+
+        return final_state(references((SCRIPT, arguments), make))
+
+    return get
+
+
+def assert_weights(run: Run, expected: dict[str, torch.Tensor], tolerance: float = 0.0) -> None:
+    assert run.code == 0 and not run.missed, run.text()
+    found = {}
+    for rank in range(run.world_size):
+        found |= final_state(run.out, rank)
+    torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize("kind", [gpu_sample("experts"), slow("context")])
+def test_kills_change_no_bit(launch, plain, kind: str) -> None:
+    faults = "--inject=kill:rank=1,step=4", "--inject=kill:rank=2,step=7,at=optimizer"
+    run = launch(*faults, "--memory-checkpoint-every=2", script=SCRIPT, arguments=(kind,)).wait()
+    assert_weights(run, plain(kind))
+
+
+@pytest.mark.parametrize("kind", ["experts", slow("context"), gpu_sample("dense")])
+def test_fewer_ranks_get_unequal_shares_of_the_same_batch(launch, plain, kind: str) -> None:
+    """Three replicas get 6, 5 and 5 samples, and each expert gets tokens from all of them."""
+    faults = "--inject=kill:rank=1,step=3", "--inject=kill:rank=0,step=7"
+    options = "--replace=no", "--memory-checkpoint-every=2"
+    run = launch(*options, *faults, script=SCRIPT, arguments=(kind,)).wait()
+    assert [plan.world_size for plan in run.plans()] == [4, 3, 2], run.text()
+    assert_weights(run, plain(kind), ROUNDING)
+
+
+@pytest.mark.slow
+def test_the_stages_of_a_pipeline_weight_their_losses(launch, plain) -> None:
+    options = "--replace=no", "--inject=kill:rank=1,step=3", "--memory-checkpoint-every=2"
+    run = launch(*options, script=SCRIPT, arguments=("pipeline",), num_ranks=8).wait()
+    assert "pp 2 x dp 1 x ep 3, 1 slot idle" in run.stderr, run.text()
+    assert_weights(run, plain("experts"), ROUNDING)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["experts", "dense", "context"])
+def test_from_four_to_two_to_four_ranks(launcher, etcd, plain, tmp_path: Path, kind: str) -> None:
+    options = ("--memory-checkpoint-every=1",)
+    keywords = {"max_nodes": 2, "num_slots": 2, "script": SCRIPT, "options": options}
+    job = Nodes(launcher, etcd.endpoint, tmp_path / "out", kind, "hold", **keywords)
+    first, second = job.start(), job.start()
+    wait_until(lambda: len(list(job.out.glob("held-3-*"))) == 4, "four ranks wait", job.seen)
+    job.kill(second)
+    wait_until(lambda: len(list(job.out.glob("held-7-*"))) == 2, "two ranks wait", job.seen)
+    third = job.start()
+    assert job.finish() == [0, 0], job.seen()
+    run = Run.of_agents([first, third], job.out)
+    assert run.world_size == 4 and "from disk" not in run.stderr, run.text()
+    assert_weights(run, plain(kind), ROUNDING)
+
+
+def manifests_in(directory: Path) -> list:
+    index = read_index(path := step_dir(directory, NUM_STEPS))
+    return [checkpoint_reader.read_manifest(path, index, s) for s in range(index.num_shards)]
+
+
+@pytest.mark.parametrize("habits", [(), slow(("owner",))])
+def test_the_dense_weights_beside_the_experts_are_stored_once(
+    launch, plain, tmp_path: Path, habits: tuple[str, ...]
+) -> None:
+    """They return to the shards of the ranks if the optimizer turns out to differ there."""
+    faults = "--inject=kill:rank=0,step=4", "--inject=kill:rank=2,step=7,at=optimizer"
+    options = "--memory-checkpoint-every=2", f"--checkpoint-dir={tmp_path}/saved"
+    run = launch(*faults, *options, script=SCRIPT, arguments=("dense", *habits)).wait()
+    assert_weights(run, expected := plain("dense", *habits))
+    manifests = manifests_in(tmp_path / "saved")
+    having = [one for one in manifests if "model.embedding.weight" in one.entries]
+    assert (len(manifests), len(having)) == ((4, 4) if habits else (5, 1))
+    export(f"{tmp_path}/saved", f"{tmp_path}/model.pt", "model")
+    torch.testing.assert_close(torch.load(tmp_path / "model.pt"), expected, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_a_stopped_job_continues_from_its_components_on_any_mesh(launch, plain, tmp_path) -> None:
+    saved = f"--checkpoint-dir={tmp_path}/saved"
+    for num_ranks, step in (4, 3), (4, 5), (3, 7):
+        arguments = "dense", f"stop={step}"
+        run = launch(saved, script=SCRIPT, arguments=arguments, num_ranks=num_ranks).wait()
+        assert run.code == 75, run.text()
+    run = launch(saved, script=SCRIPT, arguments=("dense",), num_ranks=1).wait()
+    assert_weights(run, plain("dense"), ROUNDING)
+
+
+@pytest.mark.slow
+def test_replicas_that_drift_apart_get_one_line_in_the_first_step(launch) -> None:
+    run = launch(script=SCRIPT, arguments=("dense", "forgetful"), num_ranks=2).wait()
+    assert run.code == 2 and "differs between the replicas" in run.stderr, run.text()
+    assert "average their gradients" in run.stderr and "Traceback" not in run.stderr
