@@ -2,7 +2,7 @@
 
 The layers sleep instead of computing, so that many ranks run in parallel on a few processors. Each
 row is one job. It prints the speed after the loss in percent of the speed before it, next to the
-estimate by which the job has chosen its mesh.
+estimate by which the job has chosen its mesh, and with the advice that the job prints.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from common import command_of, run
 
 from resilient import Parallel
-from resilient.protocol.mesh.layout import expected_throughput
+from resilient.protocol.mesh.layout import advice_on_depth, expected_throughput
 
 NUM_LAYERS, WIDTH, STEPS_PER_MESH = 6, 4, 6
 ROWS = (
@@ -112,6 +112,8 @@ def main() -> None:
             f"{after_s:.2f} s: {before_s / after_s:.0%} (estimate {estimate:.0%})",
             flush=True,
         )
+        if advice := advice_on_depth(parallel, {"": 7}):
+            print(f"  {advice}", flush=True)
 
 
 if __name__ == "__main__":

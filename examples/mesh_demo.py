@@ -1,9 +1,10 @@
 """Eight ranks (pp 2 x dp 2 x tp 2) lose a node and get it back.
 
-    python examples/mesh_demo.py [--plot char_gpt.png]
+    python examples/mesh_demo.py [--plot char_gpt.png] [--experts]
 
 The plot compares the loss with that of a run without faults. Four agents with two ranks each stand
-for four nodes. The demo takes some minutes on two cores.
+for four nodes. The demo takes some minutes on two cores. With --experts, two such nodes train the
+mixture of experts of moe.py.
 """
 
 from __future__ import annotations
@@ -29,13 +30,10 @@ from resilient_run.report.metrics import curve_of
 from resilient_run.report.summary import summarize
 
 HERE = Path(__file__).parent
-SCRIPT = [
+GPT = [
     str(HERE / "char_gpt.py"), "--tensor", "2,1", "--pipeline", "2,1", "--max-replicas", "2",
     "--width", "32", "--heads", "2", "--layers", "2", "--context", "32", "--batch", "16",
 ]  # fmt: skip
-NODES = 4
-# NCCL needs a GPU for each rank, so the demo takes eight GPUs or none.
-GPUS = [str(gpu) for gpu in range(2 * NODES)] if torch.cuda.device_count() >= 2 * NODES else []
 TIMEOUT_S = 900
 
 
@@ -47,7 +45,6 @@ def agent(logs: Path, gpus: Sequence[str], *options: str) -> subprocess.Popen[by
         "--log-dir",
         str(logs),
         *options,
-        *SCRIPT,
     ]
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
     log = open(logs.parent / f"{logs.name}.txt", "ab")
@@ -115,9 +112,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--plot", metavar="FILE")
+    parser.add_argument("--experts", action="store_true")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # with what is below it
-    SCRIPT.extend(["--steps", str(arguments.steps)])
+    script, num_nodes = ([str(HERE / "moe.py")], 2) if arguments.experts else (GPT, 4)
+    script = [*script, "--steps", str(arguments.steps)]
+    # NCCL needs a GPU for each rank, so the demo takes one for each rank or none.
+    num_ranks = 2 * num_nodes
+    gpus = list(map(str, range(num_ranks))) if torch.cuda.device_count() >= num_ranks else []
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -125,21 +127,22 @@ def main() -> None:
     whole, broken = base / "whole", base / "broken"
     nodes: list[subprocess.Popen[bytes]] = []
     try:
-        nodes = [agent(whole, GPUS, "--standalone", f"--nproc-per-node={2 * NODES}")]
+        nodes = [agent(whole, gpus, "--standalone", f"--nproc-per-node={num_ranks}", *script)]
         wait(lambda: nodes[0].poll() is not None, "the unbroken run ends")
         options = (
-            f"--nnodes=1:{NODES}", "--nproc-per-node=2", "--rdzv-backend=c10d",
+            f"--nnodes=1:{num_nodes}", "--nproc-per-node=2", "--rdzv-backend=c10d",
             f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=demo",
             "--rdzv-conf=grow_delay=0,last_call_timeout=300",  # begin with all nodes
+            *script,
         )  # fmt: skip
         # The first agent serves the others, and must live.
-        nodes = [agent(broken, GPUS[0::NODES], *options)]
+        nodes = [agent(broken, gpus[0::num_nodes], *options)]
         wait(lambda: is_served(port), "the first agent serves")
-        nodes += [agent(broken, GPUS[node::NODES], *options) for node in range(1, NODES)]
+        nodes += [agent(broken, gpus[node::num_nodes], *options) for node in range(1, num_nodes)]
         wait_step(arguments.steps // 5, broken, nodes)
         pull_the_plug(nodes[-1])
         wait_step(arguments.steps // 4, broken, nodes[:-1])
-        nodes[-1] = agent(broken, GPUS[NODES - 1 :: NODES], *options)
+        nodes[-1] = agent(broken, gpus[num_nodes - 1 :: num_nodes], *options)
         wait(lambda: all(node.poll() is not None for node in nodes), "the broken run ends")
     finally:
         for node in nodes:

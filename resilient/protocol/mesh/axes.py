@@ -8,6 +8,7 @@ number of ranks for a usual function.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from math import prod
 from typing import NamedTuple, TypeAlias
@@ -114,14 +115,16 @@ def list_meshes(
     """
     if not callable(function) or not isinstance(data_axes, (tuple, list)):
         raise ConfigError(f"mesh= needs a function and a tuple of data axes, as in {_EXAMPLE}")
+    results = (_axes_for(function, tuple(data_axes), n) for n in range(1, max_ranks + 1))
+    meshes = [axes for axes in results if axes is not None]
+    pairs = {pair for axes in meshes for pair in axes.by_name.items()}
+    num_sizes = Counter(name for name, _ in pairs)
     found: list[MeshSeries] = []
     newest: dict[tuple[int, Axes], int] = {}  # the index of the series that a mesh may continue
-    for num_ranks in range(1, max_ranks + 1):
-        if (axes := _axes_for(function, tuple(data_axes), num_ranks)) is None:
-            continue
+    for axes in meshes:
         (_, _, tp), sizes = axes.mesh, axes.sizes
-        inner = [index for index, name in enumerate(axes.names) if name not in ("pp", "tp")]
-        axis = max(inner, key=sizes.__getitem__, default=0)
+        inner = [name for name in axes.names if name not in ("pp", "tp")]
+        axis = axes.names.index(max(inner, key=num_sizes.__getitem__)) if inner else 0
         key = axis, axes._replace(sizes=(*sizes[:axis], *sizes[axis + 1 :])) if inner else axes
         if key in newest:
             series = found[newest[key]]

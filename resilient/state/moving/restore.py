@@ -18,7 +18,7 @@ checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any, NamedTuple, Protocol
@@ -38,9 +38,10 @@ from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.holders import ShardMap, pieces_of
 from resilient.state.moving.routes import (
+    Need,
     Route,
+    in_groups,
     inherit,
-    rounds_in_groups,
     rounds_of,
     with_one_reader,
 )
@@ -355,7 +356,7 @@ class Restoration:
         for placement in self.placements:
             if firsts[placement.shard] == [rank]:
                 parts[placement.shard] = self._modules(placement).of_component()
-        self._copy(parts, firsts, shard_map.shards, registry.memory_for)
+        self._copy(parts, Need(firsts, shard_map.shards), registry.memory_for)
         self._check(StateSnapshot(0))
 
     def _modules(self, placement: Placement = Placement()) -> Part:  # noqa: B008
@@ -497,10 +498,15 @@ class Restoration:
         sends_own = any(chosen[shard][rank].is_live for shard in parts)
         memory = new_memory if sends_own else memory_for
         if self.options[0].local_group is not None and not self._old_id:
-            found = {0: self._copy_in_groups(parts.get(0), chosen[0], memory)}
+            part = parts.get(0)
+            for need in self._needs_of_groups(chosen[0]):
+                held = dict.fromkeys(need.givers, part) if part else {}
+                part = self._copy(held, need, memory).get(need.wanted[0][rank], part)
+            assert part is not None
+            found = {0: part}
         else:
             givers = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-            found = self._copy(parts, givers, wanted, memory)
+            found = self._copy(parts, Need(givers, wanted), memory)
         if sends_own and not all(offer and offer.is_live for offer in offers):
             holdings.give_up_own()
             if self._is_divided_alike or self._division is not StateDivision.BY_RANK:
@@ -561,43 +567,27 @@ class Restoration:
         self.reads_arena = any(its.source == "arena" for its in labels)
         return chosen
 
-    def _copy(
-        self,
-        parts: Mapping[int, Part],
-        givers: Mapping[int, Sequence[int]],
-        wanted: Sequence[Sequence[int]],
-        memory: Memory,
-    ) -> dict[int, Part]:
+    def _copy(self, parts: Mapping[int, Part], need: Need, memory: Memory) -> dict[int, Part]:
         """Give each rank the whole parts that it wants, and return all parts of this rank.
 
         Args:
             parts: those that this rank has, by shard.
-            givers, wanted: see `rounds_of`.
         """
-        parts, rounds = dict(parts), rounds_of(givers, wanted, self._nodes)
+        parts, rounds = dict(parts), rounds_of(need, self._nodes)
         for routes in rounds:
             parts |= copy_parts(parts, routes, self._link, memory, self._nodes)
         if rounds:
             self._link.confirm()
         return parts
 
-    def _copy_in_groups(
-        self, part: Part | None, offers: Mapping[int, StateCopy], memory: Memory
-    ) -> Part:
-        """Do the work of `_copy` with DiLoCo, where the optimizer state differs between groups."""
+    def _needs_of_groups(self, offers: Mapping[int, StateCopy]) -> list[Need]:
+        """Return the transfers for DiLoCo, where each group has its own optimizer state."""
         # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
         origins = {
-            rank: (its.generation, self.options[rank].old_group if its.is_live else None)
-            for rank, its in offers.items()
+            rank: (label.generation, self.options[rank].old_group if label.is_live else None)
+            for rank, label in offers.items()
         }
-        groups = [its.local_group or 0 for its in self.options]
-        for routes in rounds_in_groups(origins, groups):
-            parts = dict.fromkeys(range(len(routes)), part) if part else {}
-            received = copy_parts(parts, dict(enumerate(routes)), self._link, memory, self._nodes)
-            part = next(iter(received.values()), part)
-        self._link.confirm()
-        assert part is not None
-        return part
+        return in_groups(origins, [options.local_group or 0 for options in self.options])
 
     # ------------------------------------------------------------ loading
 

@@ -5,8 +5,8 @@ All ranks compute this from the same labels, so they need no further message to 
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
-from itertools import chain
+from collections.abc import Container, Mapping, Sequence
+from itertools import chain, cycle
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
@@ -58,9 +58,15 @@ class Route(NamedTuple):
     receivers: Sequence[int]
 
 
-def rounds_of(
-    holders: Mapping[int, Sequence[int]], wanted: Iterable[Sequence[int]], nodes: Sequence[int]
-) -> list[dict[int, Route]]:
+class Need(NamedTuple):
+    """The ranks that have each shard, and for each component the shard that each rank wants, or
+    -1."""
+
+    givers: Mapping[int, Sequence[int]]
+    wanted: Sequence[Sequence[int]]
+
+
+def rounds_of(need: Need, nodes: Sequence[int]) -> list[dict[int, Route]]:
     """Return the routes on which each rank gets its shards, for one round after the other.
 
     A round serves at most as many ranks as have the shard, and these ranks send in the next round.
@@ -70,13 +76,11 @@ def rounds_of(
     all holders send, too. They are few, because each one needs a connection.
 
     Args:
-        holders: the ranks that have each shard.
-        wanted: for each component, the shard of each rank, or -1.
         nodes: the node of each rank.
     """
-    have = {shard: set(ranks) for shard, ranks in holders.items()}
+    have = {shard: set(ranks) for shard, ranks in need.givers.items()}
     lacking: dict[int, list[int]] = {}
-    for rank, shard in chain.from_iterable(map(enumerate, wanted)):
+    for rank, shard in chain.from_iterable(map(enumerate, need.wanted)):
         if shard >= 0 and rank not in have[shard]:
             lacking.setdefault(shard, []).append(rank)
     rounds = []
@@ -96,12 +100,12 @@ def rounds_of(
     return rounds
 
 
-def rounds_in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[list[Route]]:
-    """Return the routes that give all ranks of a group the same state, for two rounds.
+def in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[Need]:
+    """Return the two transfers that give all ranks of a group the same state.
 
-    The states of different groups must not be mixed. So a group takes that of its first holder. If
-    it has none, its first rank gets the state of one other group in the first round. This is the
-    only copy between groups.
+    The states of different groups have one label, but must not be mixed. So each group counts as
+    the holder of a shard of its own, and takes that of its first rank with a state. If it has none,
+    its first rank gets the state of one other group first. This is the only copy between groups.
 
     Args:
         origins: for each rank that has the state, a value that is equal if the states are equal.
@@ -110,15 +114,14 @@ def rounds_in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> li
     members: dict[int, list[int]] = {}
     for rank, group in enumerate(groups):
         members.setdefault(group, []).append(rank)
-    donors, newcomers, within = [], [], []
-    for ranks in members.values():
-        if holders := [rank for rank in ranks if rank in origins]:
-            senders = [rank for rank in holders if origins[rank] == origins[holders[0]]]
-            donors.append(holders[0])
+    givers, donors, newcomers = {}, [], []
+    for group, ranks in members.items():
+        if having := [rank for rank in ranks if rank in origins]:
+            givers[group] = [rank for rank in having if origins[rank] == origins[having[0]]]
+            donors.append(having[0])
         else:
-            senders = ranks[:1]
+            givers[group] = ranks[:1]
             newcomers.append(ranks[0])
-        within.append(Route(senders, [rank for rank in ranks if rank not in senders]))
-    between = [Route([donor], newcomers[i :: len(donors)]) for i, donor in enumerate(donors)]
-    rounds = ([its for its in routes if its.receivers] for routes in (between, within))
-    return [routes for routes in rounds if routes]
+    donor_of = dict(zip(newcomers, cycle(donors)))
+    between = [donor_of.get(rank, -1) for rank in range(len(groups))]
+    return [Need({donor: [donor] for donor in donors}, [between]), Need(givers, [groups])]

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import strategies as st
 
 from resilient.errors import ConfigError
-from resilient.protocol.mesh.layout import MeshLayout, Refusal, choose
+from resilient.protocol.mesh.layout import MeshLayout, Refusal, advice_on_depth, choose
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Slot
 from tests.support.forms import examples
@@ -157,6 +157,16 @@ def test_the_speed_that_is_left_after_a_loss(mesh, microbatches, num_lost, same_
 def test_a_deeper_pipeline_is_no_faster_if_a_stage_keeps_its_layers():
     assert chosen(Parallel(pipeline=(2, 3), num_layers=6), {"a": node(3)}).mesh == (3, 1, 1)
     assert chosen(Parallel(pipeline=(2, 3), num_layers=4), {"a": node(3)}).mesh == (2, 1, 1)
+
+
+def test_a_much_faster_depth_of_the_pipeline_is_named():
+    parallel = Parallel(pipeline=(4,), max_replicas=2, pipeline_microbatches=16, num_layers=28)
+    line = advice_on_depth(parallel, {"a": 7})
+    assert "7 stages would be about 61% faster" in line and "pipeline=(4, 7)" in line
+    assert not advice_on_depth(parallel, {"a": 8}), "no other depth is much faster"
+    assert not advice_on_depth(replace(parallel, pipeline=(4, 7)), {"a": 7})
+    assert not advice_on_depth(replace(parallel, num_layers=8), {"a": 7}), "no stage gets smaller"
+    assert not advice_on_depth(Parallel(max_replicas=2), {"a": 7}), "the script has no pipeline"
 
 
 def test_what_was_measured_counts():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from resilient.state.moving import routes
+from resilient.state.moving.routes import Need
 
 
 @pytest.mark.parametrize(
@@ -16,12 +17,12 @@ from resilient.state.moving import routes
 )
 def test_a_replica_comes_from_its_own_node_or_else_from_a_few_others(lacking, senders) -> None:
     sources = sorted(set(range(8000)).difference(lacking))
-    rounds = routes.rounds_of({0: sources}, [[0] * 8000], [rank // 8 for rank in range(8000)])
+    rounds = routes.rounds_of(Need({0: sources}, [[0] * 8000]), [rank // 8 for rank in range(8000)])
     assert rounds == [{0: ([*senders], [*lacking])}]
 
 
 def test_the_state_of_one_rank_spreads_as_in_a_broadcast() -> None:
-    rounds = routes.rounds_of({0: [0]}, [[0] * 64], [rank // 8 for rank in range(64)])
+    rounds = routes.rounds_of(Need({0: [0]}, [[0] * 64]), [rank // 8 for rank in range(64)])
     assert [its[0].receivers for its in rounds] == [
         [*range(n, 2 * n)] for n in (1, 2, 4, 8, 16, 32)
     ]
@@ -30,10 +31,10 @@ def test_the_state_of_one_rank_spreads_as_in_a_broadcast() -> None:
 
 def test_all_lost_shards_move_in_the_same_round() -> None:
     holders = {0: [2, 3], 1: [2, 3], 2: [2], 3: [3]}
-    assert routes.rounds_of(holders, [range(4)], [0, 0, 1, 1]) == [
+    assert routes.rounds_of(Need(holders, [range(4)]), [0, 0, 1, 1]) == [
         {0: ([2, 3], [0]), 1: ([2, 3], [1])}
     ]
-    assert routes.rounds_of({0: [0], 1: [1]}, [range(2)], [0, 0]) == []
+    assert routes.rounds_of(Need({0: [0], 1: [1]}, [range(2)]), [0, 0]) == []
 
 
 @pytest.mark.parametrize(
@@ -54,12 +55,23 @@ def test_an_heir_takes_its_shard_from_any_process() -> None:
     assert routes.inherit([-1, 0, 1], 2, {0: 0, 2: 2}) == [0, 1, 1]
 
 
+def test_the_shards_of_all_components_move_in_the_same_round() -> None:
+    need = Need({0: [1], 1: [1]}, [[0, 0], [1, -1]])
+    assert routes.rounds_of(need, [0, 0]) == [{0: ([1], [0]), 1: ([1], [0])}]
+
+
+def rounds_in_groups(origins: dict, groups: list[int]) -> list:
+    needs = routes.in_groups(origins, groups)
+    return [list(one.values()) for need in needs for one in routes.rounds_of(need, groups)]
+
+
 def test_a_new_group_gets_the_state_of_one_other_group_once() -> None:
     origins = {rank: rank // 3 for rank in range(6)}
-    rounds = routes.rounds_in_groups(origins, [rank // 3 for rank in range(12)])
-    assert rounds == [[([0], [6]), ([3], [9])], [([6], [7, 8]), ([9], [10, 11])]]
+    rounds = rounds_in_groups(origins, [rank // 3 for rank in range(12)])
+    assert rounds[:2] == [[([0], [6]), ([3], [9])], [([6], [7]), ([9], [10])]]
+    assert rounds[2:] == [[([6, 7], [8]), ([9, 10], [11])]]
 
 
 def test_a_group_of_ranks_from_different_groups_takes_the_state_of_its_first_holder() -> None:
-    rounds = routes.rounds_in_groups({1: "a", 2: "b", 3: "a", 4: "b"}, [0, 0, 0, 0, 4])
+    rounds = rounds_in_groups({1: "a", 2: "b", 3: "a", 4: "b"}, [0, 0, 0, 0, 4])
     assert rounds == [[([1, 3], [0, 2])]]

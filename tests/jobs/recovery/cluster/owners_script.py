@@ -1,4 +1,4 @@
-"""Only rank 0 has a list of the steps, and perhaps a module and a large tensor that count them.
+"""Only rank 0 has a list of the steps, and perhaps a module and large tensors that count them.
 
 The ranks of the first generation wait at step 7 if the argument "hold" is given.
 """
@@ -29,6 +29,8 @@ def main(job, out):
     # Each rank has a large tensor of its own.
     large = torch.full((1 << 19,), 100.0 * job.rank)
     own = {"steps": steps, "module": module if "module" in HABITS else None} if not job.rank else {}
+    best = {"weights": torch.zeros(1)}  # it becomes large in the third step
+    own |= {"best": best} if "best" in HABITS and not job.rank else {}
     job.protect(model=model, optimizer=optimizer, large=large if "large" in HABITS else None, **own)
     for step in range(job.step, NUM_STEPS):
         while "hold" in HABITS and job.generation == 0 and step == 7:
@@ -41,8 +43,11 @@ def main(job, out):
         steps.append(step)
         module[0] += 1
         large += 1
+        if step >= 2:
+            best["weights"] = best["weights"][:1].repeat(1 << 19) + 1
         job.commit()
     result = {"steps": steps, "module": module[0].item(), "large": large[-1].item()}
+    result["best"] = best["weights"][-1].item()
     torch.save(result, out / f"final-{job.rank}.pt")
 
 

@@ -5,11 +5,13 @@ The table in tests/jobs/equivalence has the kills and the stops on one node.
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 import torch
 
+from resilient.state.owners import object_of
 from resilient_run.commands.export import export
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.cluster.owners_script import NUM_STEPS
@@ -30,6 +32,48 @@ def test_the_node_of_rank_0_is_lost_for_good(launcher, etcd, tmp_path: Path) -> 
     assert job.finish() == [0], job.seen()
     assert final_state(job.out)["steps"] == [*range(NUM_STEPS)]
     assert "continues from step 7" in job.seen() and "shard" not in job.seen()
+
+
+@pytest.mark.parametrize("habits", [(), ("mesh",)])
+def test_a_module_of_rank_0_costs_no_step_and_no_further_copy(launch, tmp_path, habits) -> None:
+    """Without a memory checkpoint, only a replica and the arena of rank 0 have the newest step."""
+    faults = "--inject=kill:rank=2,step=4,at=optimizer", "--inject=kill:rank=0,step=8"
+    options = "--memory-checkpoint-every=100", f"--checkpoint-dir={tmp_path}/saved"
+    arguments = ("module", *habits)
+    run = launch(*faults, *options, script=SCRIPT, arguments=arguments, num_ranks=3).wait()
+    assert run.code == 0 and "is a shard" not in run.stderr, run.text()
+    _, first, second = (plan.resume_point.step for plan in run.plans())
+    assert first in (4, 5) and second == 8, run.text()
+    assert final_state(run.out)["module"] == NUM_STEPS
+    files = sorted((tmp_path / "saved").glob("step-*/shard-*.json"))
+    names = [{*map(object_of, json.loads(path.read_text())["entries"])} for path in files]
+    assert names == [{"model"}, {"module"}]
+
+
+def test_a_large_value_of_rank_0_returns_with_the_node_after_it(launcher, etcd, tmp_path) -> None:
+    arguments, options = ("hold", "module", "best"), ("--memory-checkpoint-every=1",)
+    out = tmp_path / "out"
+    job = Nodes(
+        launcher, etcd.endpoint, out, *arguments, max_nodes=3, script=SCRIPT, options=options
+    )
+    agents = job.start(), job.start(), job.start()
+    wait_until(lambda: len(list(out.glob("held-*"))) == 3, "the ranks stop", job.seen)
+    (pid,) = (int(path.name.split("-")[2]) for path in out.glob("held-0-*"))
+    job.kill(next(agent for agent in agents if pid in descendants_of(agent.pid)))
+    assert job.finish() == [0, 0] and "is a shard" not in job.seen(), job.seen()
+    state = final_state(out)
+    assert (state["module"], state["best"]) == (NUM_STEPS, NUM_STEPS - 2), job.seen()
+
+
+def test_a_value_of_rank_0_that_becomes_large_gets_a_shard(launch, tmp_path: Path) -> None:
+    faults = "--inject=kill:rank=1,step=4", "--inject=kill:rank=0,step=8"
+    options = *faults, f"--checkpoint-dir={tmp_path}/saved"
+    run = launch(*options, script=SCRIPT, arguments=("best",), num_ranks=3).wait()
+    assert run.code == 0 and final_state(run.out)["best"] == NUM_STEPS - 2, run.text()
+    assert run.stderr.count("only some ranks have best") == 1, run.text()
+    assert run.plans()[-1].resume_point.step == 8 and "another rank" not in run.stderr, run.text()
+    export(f"{tmp_path}/saved", f"{tmp_path}/best.pt", "best")
+    assert torch.load(tmp_path / "best.pt")["weights"][0] == NUM_STEPS - 2
 
 
 def test_a_large_value_that_differs_returns_to_its_rank(launch) -> None:

@@ -50,7 +50,7 @@ def test_no_program_is_left_out() -> None:
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
         "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
         "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream", "deepspeed_loop",
-        "titan_config",
+        "titan_config", "moe",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
@@ -89,6 +89,14 @@ def test_the_demo_of_a_mesh(tmp_path: Path) -> None:
     command = f"{sys.executable} {ROOT}/examples/mesh_demo.py --steps 160"
     output = run_command(command, tmp_path, 900)
     assert "done: 160 steps" in output and "was lost" in output, output
+
+
+@pytest.mark.nightly
+def test_the_demo_of_experts(tmp_path: Path) -> None:
+    """tests/jobs/recovery/sharding/test_own_mesh.py trains the same model by day."""
+    output = run_command(f"{sys.executable} {ROOT}/examples/mesh_demo.py --experts", tmp_path, 900)
+    meshes = re.findall(r"^mesh \d: dp 1 x ep (\d)", output, re.M)
+    assert "done: 400 steps" in output and meshes == ["4", "2", "4"], output
 
 
 @pytest.mark.slow
