@@ -29,6 +29,7 @@ nav:
       - Fewer ranks: guide/fewer-ranks.md
       - Exactness: guide/exactness.md
       - Parallelism: guide/parallel.md
+      - Experts and long contexts: guide/meshes.md
       - Slow links: guide/diloco.md
       - Hugging Face Trainer: guide/huggingface-trainer.md
       - TRL: guide/trl.md

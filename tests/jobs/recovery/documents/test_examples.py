@@ -62,7 +62,7 @@ def test_no_program_is_left_out() -> None:
         if block.endswith("\nmain()\n")
     } == {
         "accelerate", "diloco", "fabric", "huggingface-trainer", "hydra", "lightning", "parallel",
-        "quick-start", "script", "adapters",
+        "quick-start", "script", "adapters", "meshes",
     }  # fmt: skip
 
 
@@ -161,7 +161,7 @@ def test_the_quick_start(launch: Callable[..., Launch], tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["script", "diloco", "parallel"])
+@pytest.mark.parametrize("page", ["script", "diloco", "parallel", "meshes"])
 def test_the_program_of_a_page_loses_a_rank(
     launch: Callable[..., Launch], tmp_path: Path, page: str
 ) -> None:
@@ -171,9 +171,9 @@ def test_the_program_of_a_page_loses_a_rank(
     _, _, _, num_ranks, *options, _ = blocks_of(f"docs/guide/{page}.md")[0].split()
     run = launch(*options, script=script, num_ranks=int(num_ranks)).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    if page == "parallel":
+    if sizes := {"parallel": ("(1, 2, 2)", "(1, 2, 1)"), "meshes": ("(2, 2)", "(1, 2)")}.get(page):
         meshes = re.findall(r"^step (\d+): mesh (.*)$", run.stdout, re.M)
-        assert meshes == [("0", "(1, 2, 2)"), ("50", "(1, 2, 1)")]
+        assert meshes == list(zip(("0", "50"), sizes, strict=True))
     else:
         accuracies = re.findall(r"^epoch (\d): accuracy 0\.9\d{3}$", run.stdout, re.M)
         assert accuracies == ["0", "1", "2"]
