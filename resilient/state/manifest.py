@@ -157,7 +157,7 @@ class Component(Struct, frozen=True):
     """
 
     division: StateDivision = StateDivision.WHOLE
-    num_shards: int = 1
+    num_shards: Annotated[int, Meta(ge=1)] = 1
     names: tuple[str, ...] = ()
     is_common: bool = False
 

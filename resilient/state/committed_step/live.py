@@ -11,8 +11,10 @@ While the host does not know the verdict of a step, the commit before stays, too
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
+from functools import cache
+from itertools import compress
 from operator import is_, itemgetter
 from typing import Any, NamedTuple
 
@@ -82,6 +84,7 @@ class LiveState:
         self.known_writes = KnownWrites()
         self.frozen = FrozenParameters()
         self._names = Manifest()  # with only the further names of the tensors
+        self._tests: dict[int, tuple[Placement, object, Callable[[str], bool]]] = {}  # by shard
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
         self.registry: ProtectedObjects | None = None
@@ -165,11 +168,16 @@ class LiveState:
         """Return a snapshot of this process with only the tensors of one of its shards."""
         if len(self.placements) == 1:
             return snapshot
-        belongs = in_component(self.manifest_of(shard).placement, snapshot.entries)
-        tensors: dict[str, Any] = {
-            kind: {k: one for k, one in snapshot.of_kind(kind).items() if k == TAIL or belongs(k)}
-            for kind in KINDS
-        }
+        placement, known = self.manifest_of(shard).placement, self._tests.get(shard)
+        if known is None or known[0] is not placement or known[1] is not snapshot.entries:
+            # An arena asks in each step, so no Python code runs for a name that was seen before.
+            test = in_component(placement, snapshot.entries)
+            cached = cache(lambda name: name == TAIL or test(name))
+            known = self._tests[shard] = placement, snapshot.entries, cached
+        tensors: dict[str, Any] = {}
+        for kind in KINDS:
+            of_kind = snapshot.of_kind(kind)
+            tensors[kind] = dict(compress(of_kind.items(), map(known[2], of_kind)))
         return dataclasses.replace(snapshot, **tensors)
 
     def manifest_of(self, shard: int) -> Manifest:

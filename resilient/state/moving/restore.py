@@ -498,12 +498,7 @@ class Restoration:
         sends_own = any(chosen[shard][rank].is_live for shard in parts)
         memory = new_memory if sends_own else memory_for
         if self.options[0].local_group is not None and not self._old_id:
-            part = parts.get(0)
-            for need in self._needs_of_groups(chosen[0]):
-                held = dict.fromkeys(need.givers, part) if part else {}
-                part = self._copy(held, need, memory).get(need.wanted[0][rank], part)
-            assert part is not None
-            found = {0: part}
+            found = {0: self._copy_within_groups(parts.get(0), chosen[0], memory)}
         else:
             givers = {shard: list(by_rank) for shard, by_rank in chosen.items()}
             found = self._copy(parts, Need(givers, wanted), memory)
@@ -580,14 +575,20 @@ class Restoration:
             self._link.confirm()
         return parts
 
-    def _needs_of_groups(self, offers: Mapping[int, StateCopy]) -> list[Need]:
-        """Return the transfers for DiLoCo, where each group has its own optimizer state."""
+    def _copy_within_groups(
+        self, part: Part | None, offers: Mapping[int, StateCopy], memory: Memory
+    ) -> Part:
+        """Return this rank's state with DiLoCo, where each group has its own optimizer state."""
         # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
         origins = {
             rank: (label.generation, self.options[rank].old_group if label.is_live else None)
             for rank, label in offers.items()
         }
-        return in_groups(origins, [options.local_group or 0 for options in self.options])
+        for need in in_groups(origins, [options.local_group or 0 for options in self.options]):
+            held = dict.fromkeys(need.givers, part) if part else {}
+            part = self._copy(held, need, memory).get(need.wanted[0][self._rank], part)
+        assert part is not None
+        return part
 
     # ------------------------------------------------------------ loading
 

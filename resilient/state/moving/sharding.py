@@ -66,6 +66,7 @@ class Layouts(NamedTuple):
         aliases: see `Manifest`.
         digest: is equal if all holders have the same tensors and the same boxes.
         orders: of each holder; see `exchange`.
+        outsiders: for each tensor on a smaller mesh, the holders that have it without an element.
     """
 
     tensors: dict[str, TensorLayout]
@@ -73,6 +74,7 @@ class Layouts(NamedTuple):
     aliases: dict[str, str]
     digest: int = 0
     orders: Mapping[int, tuple[int, ...]] = {}
+    outsiders: Mapping[str, frozenset[int]] = {}
 
     def find(self, name: str, parameter: str = "") -> str | None:
         """Return the name under which a tensor is listed, or None.
@@ -99,10 +101,12 @@ class Layouts(NamedTuple):
         ranks, found, tensors = range(prod(mesh)), {}, {}
         for name, layout in self.tensors.items():
             holders, entry = layout.grid.holders, self.entries[name]
-            if id(holders) not in found:
-                found[id(holders)] = pieces_of(tuple(holders.cells_of(r)) or None for r in ranks)
+            key = id(holders), (outside := self.outsiders.get(name, frozenset()))
+            if key not in found:
+                cells = enumerate(tuple(holders.cells_of(rank)) for rank in ranks)
+                found[key] = pieces_of(own if own or r in outside else None for r, own in cells)
             is_fit = entry.kind == "parameters" and name not in unfit
-            tensors[name] = TensorHolders(found[id(holders)], entry.num_bytes if is_fit else 0)
+            tensors[name] = TensorHolders(found[key], entry.num_bytes if is_fit else 0)
         return on_mesh(mesh, tensors, [self.orders[rank] for rank in ranks], self.digest)
 
 
@@ -124,6 +128,7 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
     found: dict[str, list[tuple[Entry, Grid]]] = {}
     aliases: dict[str, str] = {}
     of_holders: dict[int, tuple[int, ...]] = {}
+    outsiders: dict[str, frozenset[int]] = {}
     for data, holders in tables.items():
         table: _Table = decode(data, _Table)
         grids = _Grids(table.axes, holders)
@@ -131,12 +136,15 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
         of_holders |= dict.fromkeys((holder.number for holder in holders), tuple(table.orders))
         for name, (entry, index) in table.entries.items():
             found.setdefault(name, []).append((entry, grids.grid(entry.shape, index)))
+            if outside := grids.outsiders.get(index):
+                outsiders[name] = outsiders.get(name, frozenset()) | outside
     return Layouts(
         _merge(found),
         {name: its[0][0] for name, its in found.items()},
         {alias: name for alias, name in aliases.items() if alias not in found},
         digest_of(encode(tables)),
         of_holders,
+        outsiders,
     )
 
 
@@ -190,10 +198,15 @@ class _Cut(NamedTuple):
 
 
 class _Grids:
-    """Computes the grids of one table, and reuses them for tensors that are sharded alike."""
+    """Computes the grids of one table, and reuses them for tensors that are sharded alike.
+
+    Attributes:
+        outsiders: for the index of the axes of each grid, the holders that lie beyond these axes.
+    """
 
     def __init__(self, axes: Sequence[_Axes], holders: Sequence[_Holder]) -> None:
         self._axes, self._holders = axes, holders
+        self.outsiders: dict[int, set[int]] = {}
         self._grids: dict[Any, Grid] = {}
         self._assigned: dict[Any, Holders] = {}
 
@@ -219,6 +232,8 @@ class _Grids:
             if is_inside:
                 for cell in _cells_at(cuts, places):
                     owners[cell].add(number)
+            else:
+                self.outsiders.setdefault(index, set()).add(number)
         return Holders([sorted(numbers) for numbers in owners])
 
 

@@ -14,7 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
@@ -669,3 +669,21 @@ def with_listed_moments(rank: int) -> bool:
 
 def test_state_without_a_parameter_may_refer_to_that_of_one(tmp_path: Path) -> None:
     assert all(run_ranks(tmp_path, 2, with_listed_moments))
+
+
+# ---------------------------------------------------------------- a module on a smaller mesh
+
+
+def restore_a_module_on_one_rank(rank: int) -> list[float]:
+    entries, resume_point = Entries(rank), BEGINNING
+    for value in (1.0, 0.0):
+        weight = distribute_tensor(torch.full((2,), value), DeviceMesh("cpu", [0]), [Shard(0)])
+        entries.enter((1, 2, 1), resume_point, model=net(), small=nn.ParameterList([weight]))
+        entries.state.commit(1)
+        found = local_of(entries.state.live.tensors()["small.0"]).tolist()
+        resume_point = entries.leave()
+    return found
+
+
+def test_a_rank_beyond_the_mesh_of_a_module_keeps_its_empty_tensors(tmp_path: Path) -> None:
+    assert run_ranks(tmp_path, 2, restore_a_module_on_one_rank) == [[1.0, 1.0], []]
