@@ -266,11 +266,12 @@ class Gradients:
         stage of a pipeline has a loss."""
         context = self._generation_context
         pp, _, _ = context.sizes
-        if self._weights.has_missed and pp == 1 and not self._has_named_weight:
+        is_last = context.rank * pp // context.world_size == pp - 1
+        if self._weights.has_missed and is_last and not self._has_named_weight:
             self._has_named_weight = True
             say(
-                f"rank {context.rank} has begun a backward pass at a tensor with several elements, "
-                "so its batch gets the wrong weight. Call backward() on a single number"
+                f"rank {context.rank} has computed gradients without calling backward() on a "
+                "single number, so its batch gets the wrong weight. Write loss.backward()"
             )
 
     @contextmanager

@@ -121,8 +121,10 @@ class LossWeights:
                 self._weighed[id(param)] = param
                 self._handles.append(param.register_hook(self._scale))
 
-    def _scale_losses(self, gradients: Sequence[Any]) -> Sequence[Any]:
+    def _scale_losses(self, gradients: Sequence[Any], accumulates: bool) -> Sequence[Any]:
         self._has_missed = self._factor != 1.0
+        if not accumulates:  # the result may go into a loss, as with a gradient penalty
+            return gradients
         return [self._scale(g) if g is not None and g.shape in ((), (1,)) else g for g in gradients]
 
     @contextmanager

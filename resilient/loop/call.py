@@ -651,7 +651,7 @@ class TrainCall:
             predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
             needs_first_weights=self._needs_first_weights,
-            equalizes=not self.context.has_own_mesh,
+            own_axes=generation_context.axes if self.context.has_own_mesh else None,
         )
 
     # ------------------------------------------------------------ in the loop

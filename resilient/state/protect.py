@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
+from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumePoint, StateCopy
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
@@ -126,7 +127,7 @@ class Protected:
         predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
         needs_first_weights: bool = False,
-        equalizes: bool = True,
+        own_axes: Axes | None = None,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -142,7 +143,7 @@ class Protected:
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
             needs_first_weights: see `RankOptions`.
-            equalizes: see `RankContext`.
+            own_axes: see `RankContext`.
 
         Returns:
             The number of committed steps.
@@ -157,7 +158,7 @@ class Protected:
         self.memory.stop()
         self.release()
         self.context.enter(resume_point, rank, world_size, group)
-        self.context.equalizes = equalizes
+        self.context.own_axes = own_axes
         self.sections.include(resume_point.version)
         params = registry.parameters.values()
         for param in () if registry.shards else params:  # a framework may keep buffers there

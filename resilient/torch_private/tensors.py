@@ -321,16 +321,17 @@ current_backward: Callable[[], int] = torch._C._current_graph_task_id
 
 
 def change_first_gradients(
-    change: Callable[[Sequence[Any]], Sequence[Any]], until: ExitStack
+    change: Callable[[Sequence[Any], bool], Sequence[Any]], until: ExitStack
 ) -> None:
-    """Pass the gradients with which each call of `backward` begins through a function.
+    """Pass the gradients with which each outermost backward pass begins through a function.
 
-    This leaves out `torch.autograd.grad`, and a backward pass within another one.
+    Args:
+        change: also gets False for `torch.autograd.grad`, and True for `backward`.
     """
 
     def run(below: Any, outputs: Any, gradients: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("accumulate_grad") and current_backward() < 0:
-            gradients = tuple(change(gradients))
+        if current_backward() < 0:
+            gradients = tuple(change(gradients, bool(kwargs.get("accumulate_grad"))))
         return below(outputs, gradients, *args, **kwargs)
 
     patch(torch.autograd, "_engine_run_backward", around(run), until=until)

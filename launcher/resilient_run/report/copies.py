@@ -11,6 +11,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.protocol.model import Plan, SourceName, StateCopy
 from resilient.protocol.setbacks import CopyInterval
@@ -81,7 +82,7 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     steps = {"arena": _step_left(arenas), "memory": _step_left(memory)}
     steps["peer"] = _step_left(memory, lambda its: its.node) if is_sharded else -1
     copies = {place: step for place, step in (steps | stored).items() if step >= 0}
-    if len(live) < plan.world_size:  # the job starts, or recovers
+    if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
         return JobCopies(copies)
     interval = _interval_text(plan, known[plan.runs[0].node].interval)
     setbacks = _setbacks(plan, live, arenas, memory, stored)
@@ -119,7 +120,9 @@ def _setbacks(
     plan: Plan, live: list[_Held], arenas: list[_Held], memory: list[_Held], stored: dict[str, int]
 ) -> dict[str, str]:
     step, setbacks = max(its.label.step for its in live), {}
-    sealed = [its for its in arenas if its.label.generation == plan.generation]
+    # The labels of the living ranks do not name their sharding, which is that of the generation.
+    current = (held for held in arenas if held.label.generation == plan.generation)
+    sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
     for fault, place, victim in _faults(plan):
         if _step_left(live, victim) >= 0:
             setbacks[fault] = "no step is lost"

@@ -75,6 +75,15 @@ class Axes(NamedTuple):
                 within = within * size + rank // stride % size
         return replica, within
 
+    def first_of_group(self, rank: int) -> int:
+        """Return the first rank with the same samples and the same pipeline stage as this one."""
+        first, stride = 0, self.world_size
+        for name, size in self.by_name.items():
+            stride //= size
+            if name == "pp" or name in self.data_axes:
+                first += rank // stride % size * stride
+        return first
+
 
 class MeshSeries(NamedTuple):
     """Meshes that differ only in the size of one axis, which grows in equal steps.
@@ -120,12 +129,12 @@ def list_meshes(
     pairs = {pair for axes in meshes for pair in axes.by_name.items()}
     num_sizes = Counter(name for name, _ in pairs)
     found: list[MeshSeries] = []
-    newest: dict[tuple[int, Axes], int] = {}  # the index of the series that a mesh may continue
+    newest: dict[object, int] = {}  # the index of the series that a mesh may continue
     for axes in meshes:
         (_, _, tp), sizes = axes.mesh, axes.sizes
-        inner = [name for name in axes.names if name not in ("pp", "tp")]
-        axis = axes.names.index(max(inner, key=num_sizes.__getitem__)) if inner else 0
-        key = axis, axes._replace(sizes=(*sizes[:axis], *sizes[axis + 1 :])) if inner else axes
+        axis = axes.names.index(max(axes.names, key=num_sizes.__getitem__))
+        group_size = 1 if node_size % tp else tp
+        key = axes.names, sizes[:axis], sizes[axis + 1 :], group_size
         if key in newest:
             series = found[newest[key]]
             growth = sizes[axis] - series.first.sizes[axis]
@@ -134,7 +143,7 @@ def list_meshes(
                 found[newest[key]] = series._replace(stride=stride, length=length)
                 continue
         newest[key] = len(found)
-        found.append(MeshSeries(axes, axis, 1, 1, 1 if node_size % tp else tp))
+        found.append(MeshSeries(axes, axis, 1, 1, group_size))
     if not found:
         raise ConfigError(
             f"mesh= returns None for each number of ranks up to {max_ranks}: start more ranks, or "

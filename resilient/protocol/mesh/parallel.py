@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 from resilient.errors import ConfigError
 from resilient.protocol.mesh.axes import Axes, MeshSeries
+from resilient.protocol.ranks import MAX_RANKS
 
 
 @dataclass(frozen=True)
@@ -94,7 +95,8 @@ class Parallel:
         kept = ("min_world_size", "pipeline_microbatches", "copy_every")
         if self != Parallel(**{name: getattr(self, name) for name in kept}):
             raise ConfigError(f"with mesh=, parallel= may set only {either(list(kept))}")
-        stages = tuple(sorted({series.first.mesh[0] for series in listed}))
+        ends = (axes for series in listed for axes in (series.first, series.largest(MAX_RANKS)))
+        stages = tuple(sorted({axes.mesh[0] for axes in ends if axes}))
         # Nothing says which ranks are replicas, so none of them is moved to another node.
         return replace(self, pipeline=stages, shard_data=True, listed=listed)
 

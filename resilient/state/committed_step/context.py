@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from resilient.errors import CheckpointMissing
+from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.copies.arena import Arena
@@ -44,8 +45,8 @@ class RankContext:
         shard_map: the holders of each shard.
         places: the node and the shards of each rank.
         lone_shard: the shard that no other rank than this one holds, or None.
-        equalizes: the job makes the replicas on a mesh equal at step 0, and averages their
-            gradients. Otherwise this is the task of the script, and the job compares them.
+        own_axes: those of `mesh=`, on which the script keeps its replicas equal by itself. None:
+            the job does so, if it has a mesh.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         probation_end: see `Probation.end_step`. It is 0 without a probation.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
@@ -74,7 +75,7 @@ class RankContext:
     shard_map: ShardMap = whole((1, 1, 1), 1, {})  # noqa: RUF009
     places: Sequence[tuple[int, tuple[int, ...]]] = ()
     lone_shard: int | None = 0
-    equalizes: bool = True
+    own_axes: Axes | None = None
     is_mostly_frozen: bool = False
     probation_end: int = 0
     verdict: Verdict | None = None

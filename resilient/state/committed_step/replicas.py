@@ -25,8 +25,8 @@ from resilient.state.committed_step.disk import DiskSaver
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import checksums_of, digest_of, with_checksums
-from resilient.state.gather import gather, gather_distinct, gather_words
+from resilient.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
+from resilient.state.gather import add_words, gather, gather_distinct, gather_words
 from resilient.state.manifest import StateDivision
 from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.holders import ShardMap
@@ -86,14 +86,19 @@ class Replicas:
         """Whether each rank is taken to have all of the main component."""
         return self._live.placement.main.division is StateDivision.WHOLE
 
+    @property
+    def _has_common(self) -> bool:
+        return any(component.is_common for component in self._live.placement.components)
+
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
         """Compare the ranks in the next step if the restored one had no replicas that could
         differ."""
         has_peers = self._context.world_size > 1
-        self._layouts = None if self._context.equalizes else restoration.layouts
+        self._layouts = restoration.layouts if self._context.own_axes else None
         self.must_compare = restoration.had_no_replicas and has_peers and self._is_whole
         if self.must_compare or self._live.placement.was_resized:
             self._unused = rank_shards.UnusedStates(registry)
+        self.must_compare |= self._has_common and not restoration.is_divided_alike
 
     def check_restored(self, restoration: Restoration) -> None:
         """Find out whether the ranks that this restore takes for replicas were equal. Collective.
@@ -134,6 +139,9 @@ class Replicas:
         """Return whether the committed step differs between ranks that could become shards.
         Collective, if they could."""
         live = self._live
+        if self._has_common and live.registry is not None:
+            self._context.settle()
+            return self._common_differs(live.registry)
         if not self._is_whole or not live.takes_digests:
             return False
         self._context.settle()
@@ -246,7 +254,8 @@ class Replicas:
         if self._layouts is not None and committed.step <= FIRST_STEPS:
             shard_checks.check_replicas(registry, self._layouts, live.placement.mesh, group)
         if not self._is_whole:
-            self._compare_common(registry)
+            if self._has_common and self._common_differs(registry):
+                self._divide_again(self._context.shard_map.without_common())
             return
         if live.keeps_copy:
             if names := registry.of_some.intersection(map(object_of, registry.parameters)):
@@ -275,23 +284,23 @@ class Replicas:
             found.update(*(decode(data, list[str]) for data in set(of_ranks)))
         return found
 
-    def _compare_common(self, registry: ProtectedObjects) -> None:
-        """Give up the common components if their holders differ. Collective.
+    def _common_differs(self, registry: ProtectedObjects) -> bool:
+        """Return whether the holders of a common shard differ. Collective.
 
-        An optimizer may keep the state of a parameter on only one of its ranks, for example.
+        An optimizer may keep the state of a parameter on only one of them, for example. The first
+        holder takes its digest away once for each other one, so the sum of all ranks is 0 if they
+        are equal.
         """
-        context, placements = self._context, self._live.placements
-        if not any(component.is_common for component in placements[0].components):
-            return
-        state, digests = registry.read_tensors(), {}
-        for placement in (one for one in placements if one.component.is_common):
+        context, state, sums = self._context, registry.read_tensors(), [0, 0]
+        for placement in (one for one in self._live.placements if one.component.is_common):
             belongs = in_component(placement, state.entries)
             tensors = {key: one for key, one in state.tensors().items() if belongs(key)}
-            digests[placement.shard] = digest_of(encode(sorted(checksums_of(tensors).items())))
-        (of_ranks,) = gather_distinct([encode(digests)], context.peers())
-        variants = {pair for data in set(of_ranks) for pair in decode(data, dict[int, int]).items()}
-        if len(variants) > len(dict(variants)):
-            self._divide_again(context.shard_map.without_common())
+            digest = id_of(encode([placement.shard, sorted(checksums_of(tensors).items())]))
+            first, *others = context.shard_map.holders[placement.shard]
+            weight = -len(others) if context.rank == first else 1
+            halves = divmod(digest, 1 << 32)  # so that no sum overflows
+            sums = [total + weight * half for total, half in zip(sums, halves, strict=True)]
+        return any(add_words(sums, context.peers()))
 
     def _set_owned(self, names: set[str]) -> None:
         """Give these objects of some ranks a component of their own, and say so. Collective."""

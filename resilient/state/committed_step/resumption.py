@@ -112,7 +112,7 @@ class Resumption:
         self._memory.enter(place.generation, point.step)
         rank_state.begin_sending(point.step, predecessor)
         if is_initial:
-            restoration.begin(equalizes=context.equalizes)
+            restoration.begin(equalizes=context.own_axes is None)
         else:
             self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
         self.needed = point if restoration.reads_memory else None
@@ -170,7 +170,7 @@ class Resumption:
             new_fields = live.rank_state.find_new_fields(snapshot)
             self._changes.note([f"{name} is new" for name in new_fields])
             self._changes.note(restoration.changed_owners(snapshot))
-        restoration.restore_rank(live.rank_state, snapshot, record, others)
+        restoration.restore_rank(live.rank_state, snapshot, record, others, context.own_axes)
         return snapshot
 
     def _complete(

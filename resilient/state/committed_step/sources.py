@@ -140,14 +140,22 @@ class Sources:
         """Return the borrowed parts and then the own ones, which would end with this process.
 
         Args:
-            trusts_arena: leave out the own shard that outlives this process in the arena.
+            trusts_arena: leave out the own shard that outlives this process in the arena, and
+                those that other ranks of the node pass on.
         """
         self._own.look()
         arena, is_shard = self._context.arena, self._live.placement.num_shards > 1
         labels = [label for label in self._own.labels() if label.is_live]
         if trusts_arena and is_shard and arena is not None and arena.is_sealed():
-            labels = [label for label in labels if label.shard != self._context.lone_shard]
+            labels = [label for label in labels if self._passes_on(label.shard)]
         return [*self.borrowed, *map(self._own.open, labels)]
+
+    def _passes_on(self, shard: int) -> bool:
+        """Return whether this rank is one of the first two on its node that share a shard."""
+        context = self._context
+        holders, (node, _) = context.shard_map.holders[shard], context.places[context.rank]
+        on_node = [rank for rank in holders if context.places[rank][0] == node]
+        return len(holders) > 1 and context.rank in on_node[:2]
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""

@@ -27,6 +27,7 @@ import msgspec
 
 from resilient.code import comparison
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, StateCopy
 from resilient.protocol.ranks import from_ranks
 from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
@@ -238,7 +239,8 @@ class Restoration:
         return self._division in (StateDivision.MESH, StateDivision.FIXED)
 
     @property
-    def _is_divided_alike(self) -> bool:
+    def is_divided_alike(self) -> bool:
+        """Whether the old state has the shards of the new generation, after `describe`."""
         return self._old_id == self.shard_map.sharding_id
 
     @property
@@ -252,7 +254,7 @@ class Restoration:
     @property
     def _has_new_boxes(self) -> bool:
         has_mesh = StateDivision.MESH in (self._old_division, self._division)
-        return has_mesh and not self._is_divided_alike
+        return has_mesh and not self.is_divided_alike
 
     @property
     def heirs(self) -> dict[int, int]:
@@ -264,7 +266,7 @@ class Restoration:
 
         One rank reads each shard, and its replicas receive it from there.
         """
-        if self._is_divided_alike:
+        if self.is_divided_alike:
             own = self.shard_map.shards_of(self._rank)
             return {shard for shard in own if self.shard_map.holders[shard][0] == self._rank}
         return set(range(self._rank, num_shards, self._size))
@@ -392,7 +394,7 @@ class Restoration:
         self._records = [
             parts[its.shard].metadata.record for its in mine.values() if not its.is_live
         ]
-        if not self._is_divided_alike:
+        if not self.is_divided_alike:
             self._share_old(parts)
         if self._has_new_boxes:
             source = max(max(chosen[shard]) for shard in range(self._old.main.num_shards))
@@ -417,7 +419,7 @@ class Restoration:
                 holdings.arena.refuse()
                 text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
                 raise CheckpointMissing(text, step=its.step)
-        adopts = self._is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
+        adopts = self.is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
         return holdings.arena.open(label, adopts=adopts)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
@@ -491,7 +493,7 @@ class Restoration:
     ) -> Part:
         """Return the old state with which this rank continues, if nothing has to be cut."""
         rank, memory_for = self._rank, self._registry.memory_for
-        wanted = self.shard_map.shards if self._is_divided_alike else self._inherited_shards()
+        wanted = self.shard_map.shards if self.is_divided_alike else self._inherited_shards()
         own = [shards[rank] for shards in wanted if shards[rank] >= 0]
         offers = [chosen[shard].get(rank) for shard in own]
         # If this rank sends one of its own parts, the new parameters may still have its memory.
@@ -504,7 +506,7 @@ class Restoration:
             found = self._copy(parts, Need(givers, wanted), memory)
         if sends_own and not all(offer and offer.is_live for offer in offers):
             holdings.give_up_own()
-            if self._is_divided_alike or self._division is not StateDivision.BY_RANK:
+            if self.is_divided_alike or self._division is not StateDivision.BY_RANK:
                 parts.clear()  # else see `_spread`
         usable = (
             self._with_own_states(found[shard]) if offer and not offer.is_live else found[shard]
@@ -619,19 +621,25 @@ class Restoration:
         self._place = msgspec.structs.replace(self._place, was_resized=was_resized)
 
     def restore_rank(
-        self, state: RankState, snapshot: StateSnapshot, own: bytes | None, others: list[bytes]
+        self,
+        state: RankState,
+        snapshot: StateSnapshot,
+        own: bytes | None,
+        others: list[bytes],
+        own_axes: Axes | None,
     ) -> None:
         """Restore the small state of this rank.
 
         A rank continues with the newest record that was made for its place on this mesh, whoever
-        has it. On another mesh, it continues with its own record, except for the `heirs`. All ranks
-        of a tensor-parallel group then get the random number generators of its first rank, because
-        they must draw the same numbers for the values that they compute together.
+        has it. On another mesh, it continues with its own record, except for the `heirs`. The ranks
+        with the same samples and the same stage then get the random number generators of the first
+        of them, because they must draw the same numbers for the values that they compute together.
 
         Args:
             snapshot: the result of `load`.
             own: the record of this process or of its predecessor, if there is one.
             others: the result of `RankState.offer`.
+            own_axes: see `RankContext`.
         """
         mesh, rank = self._place.mesh, self._rank
         num_sections = num_sections_in(snapshot.metadata)  # later sections have not ended
@@ -641,8 +649,10 @@ class Restoration:
             found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
         data = _newest_by_rank(found, mesh).get(rank) or self._of_other_mesh(found, own)
         generators_of = None
-        if mesh[2] > 1 and record_of(snapshot.metadata.record).layout != mesh:
-            first = rank - rank % mesh[2]
+        axes = own_axes or Axes.usual(mesh)
+        has_groups = axes.first_of_group(self._size - 1) < self._size - 1
+        if has_groups and record_of(snapshot.metadata.record).layout != mesh:
+            first = axes.first_of_group(rank)
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
         is_shard = self._old.main.division is not StateDivision.WHOLE

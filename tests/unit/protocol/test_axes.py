@@ -45,7 +45,7 @@ def test_the_leader_chooses_the_largest_mesh_of_the_function(function) -> None:
         assert parallel.axes_of(layout.mesh).by_name == expected
 
 
-@pytest.mark.parametrize("function", [experts, long_context])
+@pytest.mark.parametrize("function", [experts, long_context, stages])
 def test_the_list_does_not_grow_with_the_job(function) -> None:
     small, large = (parallel_of(function, max_ranks) for max_ranks in (10_000, 40_000))
     assert len(small.listed) == len(large.listed) < 20
@@ -63,6 +63,7 @@ def test_the_ranks_with_the_same_place_on_the_data_axes_are_a_replica() -> None:
     by_replica = torch.arange(24).view(axes.sizes).permute(0, 2, 1, 3).reshape(4, 6).tolist()
     assert axes.num_replicas == 4 and axes.mesh == (1, 12, 2)
     for replica, ranks in enumerate(by_replica):
+        assert {axes.first_of_group(rank) for rank in ranks} == {ranks[0]}
         assert [axes.place_of(rank) for rank in ranks] == [(replica, n) for n in range(6)]
 
 

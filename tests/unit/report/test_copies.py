@@ -47,6 +47,15 @@ def test_arenas_count_only_if_all_nodes_have_sealed_them() -> None:
     assert partial.setbacks["a rank dies"] == "10 steps back (memory)"
 
 
+def test_an_arena_and_a_replica_together_save_the_step() -> None:
+    nodes = nodes_with([0, 0, 0, 0])
+    for copies in nodes.values():
+        copies.labels[:] = [replace(label, num_shards=2) for label in copies.labels]
+    owned = StateCopy(20, "live", 0, 1, 2)
+    nodes["a"].labels.extend([owned, replace(owned, source="arena", sharding_id=7)])
+    assert job_copies(PLAN, nodes).setbacks["a rank dies"].startswith("no step is lost")
+
+
 def test_a_step_counts_when_its_last_shard_has_arrived() -> None:
     nodes = nodes_with(range(4))
     for shard, node in enumerate(PLAN.nodes):

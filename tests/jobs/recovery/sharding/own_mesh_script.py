@@ -10,6 +10,7 @@ pipeline   two stages with experts, and `job.pipeline`
 hold       the job waits for the loss of ranks at step 3, and for their return at step 7
 stop=N     the job stops after this step
 owner      rank 0 alone keeps the optimizer state of the plain weights
+by-hand    the script calls `torch.autograd.grad`
 forgetful  the script does not average its gradients
 """
 
@@ -152,13 +153,17 @@ def train(job, out, kind, habits):
             inputs, targets = batch.to(device).split(moe.CONTEXT, 1)
             if kind == "pipeline":
                 pipeline.step(inputs, target=targets[:, 0])
+            elif "by-hand" in habits:
+                loss, params = F.cross_entropy(model(inputs), targets[:, 0]), [*model.parameters()]
+                for param, gradient in zip(params, torch.autograd.grad(loss, params), strict=True):
+                    param.grad = gradient
             else:
                 F.cross_entropy(model(inputs), targets[:, 0]).backward()
             if kind in ("dense", "pipeline") and "forgetful" not in habits:
                 average(model, axis.get_group())
             optimizer.step()
             optimizer.zero_grad()
-    whole = {k: getattr(v, "full_tensor", v.detach)() for k, v in model.state_dict().items()}
+    whole = {k: getattr(v, "full_tensor", v.detach)().cpu() for k, v in model.state_dict().items()}
     out.mkdir(exist_ok=True)
     torch.save(whole, out / f"final-{dist.get_rank()}.pt")
 

@@ -123,3 +123,20 @@ def test_replicas_that_drift_apart_get_one_line_in_the_first_step(launch) -> Non
     run = launch(script=SCRIPT, arguments=("dense", "forgetful"), num_ranks=2).wait()
     assert run.code == 2 and "differs between the replicas" in run.stderr, run.text()
     assert "average their gradients" in run.stderr and "Traceback" not in run.stderr
+
+
+@pytest.mark.slow
+def test_gradients_without_a_loss_get_one_line_if_they_need_a_weight(launch) -> None:
+    options = "--replace=no", "--inject=kill:rank=1,step=3"
+    run = launch(*options, script=SCRIPT, arguments=("dense", "by-hand")).wait()
+    before, _, after = run.stderr.partition("3 ranks continue")
+    assert "wrong weight" in after and "wrong weight" not in before, run.text()
+
+
+@pytest.mark.slow
+def test_no_checkpoint_takes_holders_for_equal_that_differ_after_a_resize(launch, tmp_path) -> None:
+    """No regular comparison comes between the steps 8 and 16."""
+    saved, arguments = f"--checkpoint-dir={tmp_path}/saved", ("dense", "owner")
+    assert launch(saved, script=SCRIPT, arguments=(*arguments, "stop=8")).wait().code == 75
+    assert launch(saved, script=SCRIPT, arguments=arguments, num_ranks=2).wait().code == 0
+    assert len(manifests_in(tmp_path / "saved")) == 2
