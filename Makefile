@@ -62,11 +62,11 @@ ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor 
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-programs test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-megatron test-programs test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-programs test-gpu-all test-slurm test-kubernetes test-ray
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-megatron test-programs test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
@@ -83,7 +83,7 @@ test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loader
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
 
 # They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
-test-large: large-venv ## test torchtitan, DeepSpeed and Megatron-Core (Python 3.11 or later)
+test-large: large-venv ## test torchtitan and DeepSpeed (Python 3.11 or later)
 	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
 	  -m '$(BY_DAY) slow' tests/jobs/recovery/large
 
@@ -95,6 +95,23 @@ test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSp
 	  -k 'not zero2-offload' tests/jobs/recovery/programs/test_releases.py tests/jobs/recovery/large/test_deepspeed.py
 
 programs-venv: $(GPU_VENV)-programs/.programs gpu-venv
+
+test-megatron: megatron-venv ## test Megatron-Core and the loop of Megatron-LM (Python 3.12 or later, or micromamba)
+	$(GPU_VENV)-megatron/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
+	  -m '$(BY_DAY) slow' tests/jobs/recovery/large/test_megatron.py
+
+# Megatron-Core needs a newer Python than the other environments may have, so it shares nothing with them.
+HAS_NEW_PYTHON = -c 'import ensurepip, sys; sys.exit(not (3, 12) <= sys.version_info < (3, 15))' 2>/dev/null
+megatron-venv:
+	+@for python in $(PYTHON) python3.12 python3.13 $(abspath .venv-python)/bin/python ''; do \
+	  test -z "$$python" || ! $$python $(HAS_NEW_PYTHON) || break; done; \
+	if test -z "$$python"; then \
+	  command -v micromamba >/dev/null || { echo 'Megatron-Core needs Python 3.12 or later with python3-venv: name one, as in' \
+	    '`make PYTHON=python3.12 $(MAKECMDGOALS)`, or install micromamba, which gets it from conda-forge.' >&2; exit 1; }; \
+	  rm -rf .venv-python && python=$(abspath .venv-python)/bin/python && \
+	  micromamba create --quiet --yes --prefix $(abspath .venv-python) --override-channels --channel conda-forge python=3.12 || exit; \
+	fi; $(MAKE) --silent PYTHON=$$python $(GPU_VENV)-megatron/.megatron
+	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(GPU_VENV))-megatron/bin/python)
 
 test-multinode: $(VENV)/.dev ## test several hosts with a real etcd (needs root for network namespaces)
 	$(PYTEST) $(PARALLEL) -m 'not slow and not scheduler' multinode_tests
@@ -175,7 +192,7 @@ bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs 
 	$(<D)/bin/python bench/ray_train.py
 
 clean: ## remove everything that these targets have created
-	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* docs slurm kubernetes)
+	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* python docs slurm kubernetes)
 	rm -rf build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
@@ -187,6 +204,7 @@ PACKAGES.dev        := -e '.[dev]'
 PACKAGES.ray        := -e '.[dev,ray]' 'ray[train]'
 PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
+PACKAGES.megatron   := -e '.[dev,megatron]' $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 PACKAGES.optimizers := pytorch_optimizer timm bitsandbytes torchao
 PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
@@ -206,7 +224,7 @@ CHECK_PYTHON = \
 # environment changes, and the next set-up empties an environment in which it finds this file. That
 # also holds for a target that is up to date, because .run and .dev share an environment.
 .SECONDEXPANSION:
-$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-docs/.docs \
+$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-docs/.docs $(GPU_VENV)-megatron/.megatron \
   $(sort $(GPU_VENV)/.gpu .venv-next-nccl/.gpu) .venv-next-torch/.dev .venv-next-frameworks/.frameworks: \
   pyproject.toml constraints.txt $$(if $$(wildcard $$(@D)/.unfinished),unfinished)
 	@test ! -e $(@D)/.unfinished -a -x $(@D)/bin/python -a -x $(@D)/bin/pip || { $(CHECK_PYTHON); }
@@ -214,7 +232,7 @@ $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-
 	  find $(@D)/ -mindepth 1 ! -name .unfinished -delete; else echo 'setting up $(@D) (once)'; fi
 	@mkdir -p $(@D) && touch $(@D)/.unfinished
 	@test -x $(@D)/bin/python -a -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
-	@sed 's/^torch==.*/torch==$(if $(filter .gpu,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
+	@sed 's/^torch==.*/torch==$(if $(filter .gpu .megatron,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
 	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt $(PACKAGES$(@F))
 	@rm $(@D)/.unfinished && touch $@
 
@@ -222,12 +240,12 @@ $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-
 # their requirements, which exclude our release of transformers.
 SITE_OF = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 INSTALL_LARGE = $(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt
-$(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu examples/megatron/pyproject.toml
+$(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu
 	@echo 'setting up $(@D) (once)'
 	@$(PYTHON) -m venv --clear $(@D)
 	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
 	@sed 's/^datasets==.*/datasets==4.7.0/' $(<D)/constraints.txt >$(@D)/constraints.txt
-	@$(INSTALL_LARGE) deepspeed httpx spmd_types torch_checkpointing tyro -e examples/megatron
+	@$(INSTALL_LARGE) deepspeed httpx spmd_types torch_checkpointing tyro
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
 

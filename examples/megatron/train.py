@@ -18,12 +18,8 @@ from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
-from megatron.core.transformer.moe import moe_utils
 
 import resilient
-
-# Without Transformer Engine, the router of Megatron-Core 0.16 lacks this name.
-vars(moe_utils).setdefault("te_general_gemm", None)
 
 VOCABULARY, LENGTH, MICROBATCH, NUM_MICROBATCHES = 128, 16, 2, 2
 PRECISION = {"bf16": True, "params_dtype": torch.bfloat16}

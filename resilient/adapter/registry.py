@@ -22,6 +22,8 @@ REGISTERED = [
     ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
     ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),
+    ("megatron.core.optimizer", "resilient.frameworks.megatron.core:MegatronCoreSupport"),
+    ("megatron.training.training", "resilient.frameworks.megatron.pretraining:MegatronLmSupport"),
     ("swift.arguments.sft_args", "resilient.frameworks.programs:SwiftSupport"),
 ]
 """The module that activates each adapter, and its class. The search reads many files, so the zygote

@@ -12,6 +12,7 @@ RELEASES = {
     "accelerate": ((1, 6), (2, 0)),
     "lightning": ((2, 5), (2, 7)),
     "pytorch_lightning": ((2, 5), (2, 7)),
+    "megatron.core": ((0, 21), (0, 22)),
     "deepspeed": ((0, 18), (0, 21)),
     "torchtitan": ((0, 3), (0, 4)),
 }
@@ -35,6 +36,14 @@ TORCHTITAN: Names = {
     "torchtitan/components/checkpointer/dcp": "_create_checkpoint_id _find_load_step _should_save",
 }
 ACCELERATE: Names = {"accelerate/state": "_reset_state _shared_state"}
+MEGATRON_CORE: Names = {"megatron/core/optimizer/distrib_optimizer": "shard_float16_groups"}
+MEGATRON_LM: Names = {
+    "megatron.training.training:": "_TRAIN_START_TIME backfill_consumed_samples_from_iteration "
+    "checkpoint_and_decide_exit get_moe_metrics_tracker maybe_finalize_async_save",
+    "megatron.training.checkpointing:": "get_checkpoint_tracker_filename maybe_msc",
+    "megatron/training/state": "consumed_train_samples consumed_valid_samples "
+    "num_floating_point_operations_so_far skipped_train_samples",
+}
 ARGUMENTS: Names = {"transformers/training_args": "_setup_devices"}
 TRAINER: Names = {
     "transformers/trainer": "_globalstep_last_logged _maybe_log_save_evaluate _prepare_inputs "

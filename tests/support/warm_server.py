@@ -45,7 +45,6 @@ PRELOADED_MODULES = (
     "sklearn.datasets",
     "transformers.trainer",
     "transformers.models.gpt2.modeling_gpt2",
-    "megatron.core.models.gpt",
     "torchtitan.train",
     "lightning",
 )

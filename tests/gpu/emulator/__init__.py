@@ -11,6 +11,12 @@ from importlib.machinery import ModuleSpec, PathFinder
 
 MAX_GPUS = 8
 
+_KERNELS_OF_MEGATRON = (
+    "megatron.core.ssm.ops.common.causal_conv1d_varlen",
+    "megatron.core.ssm.ops.mamba2.batch_invariant_decode",
+    "megatron.core.transformer.moe.ops.paged_stash",
+)
+
 
 class Usage(ctypes.Structure):
     """The use of the GPUs by one process. emulator.h has the same layout."""
@@ -107,6 +113,8 @@ class _TorchFinder:
     def find_spec(self, name, path=None, target=None):
         if name == "resilient.cuda_driver":  # a process without torch opens the driver
             ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
+        if name in _KERNELS_OF_MEGATRON:
+            return ModuleSpec(name, _MissingKernels())
         if name == "torchtitan.distributed.minimal_async_ep.kernels":
             return ModuleSpec(name, _MissingKernels())
         spec = PathFinder.find_spec(name, path) if name == "torch" else None

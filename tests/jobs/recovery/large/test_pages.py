@@ -25,7 +25,7 @@ sys.exit(name not in had)  # the zygote imports the framework in the meantime
 """
 
 
-@pytest.mark.parametrize("page", ["torchtitan", "deepspeed", "megatron"])
+@pytest.mark.parametrize("page", ["torchtitan", "deepspeed"])
 def test_the_first_command_of_a_page_loses_a_rank(tmp_path, page):
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     output = run_command(blocks_of(f"docs/frameworks/{page}.md")[0], tmp_path, LIMIT_S)
@@ -36,10 +36,9 @@ def test_the_first_command_of_a_page_loses_a_rank(tmp_path, page):
     "program",
     [
         f"{ROOT}/examples/deepspeed_loop.py",
-        f"{ROOT}/examples/megatron/train.py --pipeline=2",
         "-m resilient.torchtitan --module=examples.titan_config --config=small_llama",
     ],
-    ids=["deepspeed", "megatron", "torchtitan"],
+    ids=["deepspeed", "torchtitan"],
 )
 def test_a_check_passes_through_the_adapter(tmp_path, program):
     output = run_command(
@@ -48,7 +47,7 @@ def test_a_check_passes_through_the_adapter(tmp_path, program):
     assert output.count("equal bits") == 5 and "All runs match" in output, output
 
 
-@pytest.mark.parametrize("module", ["torchtitan.train", "deepspeed", "megatron.core.models.gpt"])
+@pytest.mark.parametrize("module", ["torchtitan.train", "deepspeed"])
 def test_the_restart_of_an_unmodified_script_imports_nothing(tmp_path, module):
     (tmp_path / "script.py").write_text(RESTARTS)
     output = run_command(f"resilient-run --max-restarts=6 script.py {module}", tmp_path, LIMIT_S)

@@ -1,0 +1,250 @@
+"""The model and the optimizer of Megatron-Core as a `Shard`.
+
+The shard has the master weights and the optimizer state of its rank. With the distributed
+optimizer, it also has the share of this rank in the trained parameters, because a script may change
+these without their master weights. A restore gathers the parameters from the shares of all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import torch
+from megatron.core import parallel_state, tensor_parallel
+from megatron.core.distributed import DistributedDataParallel
+from megatron.core.optimizer import MegatronOptimizer
+from torch import Tensor
+
+from resilient.adapter import (
+    Adapter,
+    ConfigError,
+    Fields,
+    Internals,
+    OptimizerView,
+    Shard,
+    around,
+    note_untested,
+    patch,
+    require,
+)
+from resilient.frameworks.names import MEGATRON_CORE, require_release
+
+_DEGREES = ("tensor_model", "pipeline_model", "expert_model", "expert_tensor", "context")
+
+
+class MegatronCoreSupport(Adapter):
+    """Lets `job.protect` take the chunks of a model, their optimizer and its scheduler."""
+
+    def needs_new_process(self) -> bool:
+        return bool(parallel_state.is_initialized())
+
+    def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
+        chunks = _of_class(objects, DistributedDataParallel)
+        optimizers = _of_class(objects, MegatronOptimizer)
+        if not chunks and not optimizers:
+            return objects
+        if not chunks or len(optimizers) != 1:
+            raise ConfigError(
+                "job.protect() needs one optimizer of Megatron-Core, and each chunk of the model "
+                "in Megatron's DistributedDataParallel: pass all of them, and do not use its FSDP"
+            )
+        ((name, optimizer),) = optimizers.items()
+        return objects | state_of(chunks, name, optimizer) | _schedulers_in(objects)
+
+
+def state_of(chunks: dict[str, Any], name: str, optimizer: Any) -> dict[str, Any]:
+    """Return what the job protects in place of these chunks, and of the optimizer with a name."""
+    modules = {key: chunk.module for key, chunk in chunks.items()}
+    return modules | {name: MegatronShard(list(chunks.values()), optimizer)}
+
+
+def _of_class(objects: dict[str, Any], kind: type) -> dict[str, Any]:
+    return {name: value for name, value in objects.items() if isinstance(value, kind)}
+
+
+def _schedulers_in(objects: dict[str, Any]) -> dict[str, Any]:
+    # Other programs import older releases, which lack this module and must not be refused.
+    from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+
+    found = _of_class(objects, OptimizerParamScheduler)
+    return {name: Schedule(scheduler) for name, scheduler in found.items()}
+
+
+class MegatronShard(Shard):
+    """The share of this rank in the weights, the master weights and the optimizer state."""
+
+    def __init__(self, chunks: Sequence[Any], optimizer: Any) -> None:
+        model, ddp = chunks[0].config, chunks[0].ddp_config
+        check_settings(model, ddp, optimizer.config)
+        self._divided = chunks if ddp.use_distributed_optimizer else []
+        self.derives_late = ddp.overlap_param_gather
+        self.layout = str([getattr(model, f"{kind}_parallel_size") for kind in _DEGREES])
+        self._members = [member for member in _members_of(optimizer) if member.optimizer]
+        self._views = []
+        for member in self._members:
+            groups = [group["params"] for group in member.optimizer.param_groups]
+            self._views.append(view := OptimizerView(member.optimizer, groups))
+            # The vote then follows the collectives that look for an overflow, and sum the norm.
+            patch(member, "step_with_ready_grads", around(view.update))
+        patch(optimizer, "step", around(self._step))
+        holders = {f"chunk{index}": chunk for index, chunk in enumerate(chunks)}
+        holders |= {f"optimizer{index}": member for index, member in enumerate(self._members)}
+        configs = {f"{name}.config": holder.config for name, holder in holders.items()}
+        self._internals = Internals(["megatron"], holders | {"optimizer": optimizer}, configs)
+
+    def _step(self, below: Any, *args: Any, **kwargs: Any) -> Any:
+        """Replaces `optimizer.step`. An overflow or a large norm leaves out the update."""
+        result = below(*args, **kwargs)
+        if not result[0]:
+            self.step_without_update()
+        return result
+
+    def step_without_update(self) -> None:
+        """Make a step that changes no weight, so that the job counts the same steps as Megatron."""
+        for view in self._views:
+            view.update(lambda: None)
+
+    def parts(self) -> dict[str, Any]:
+        views = {f"part{index}": view for index, view in enumerate(self._views)}
+        scalers = [getattr(member, "grad_scaler", None) for member in self._members]
+        return views | {
+            "random": _RandomStates(),
+            "scales": _LossScales(scalers) if any(scalers) else None,
+            "internals": self._internals,
+        }
+
+    def tensors(self) -> dict[str, Tensor]:
+        lists = (getattr(member, "shard_float16_groups", ()) for member in self._members)
+        shares = (share for groups in lists for group in groups for share in group)
+        return {f"weights.{index}": share for index, share in enumerate(shares)}
+
+    def derived(self) -> Iterable[Tensor]:
+        return [p for chunk in self._divided for p in chunk.parameters() if p.requires_grad]
+
+    def restored(self) -> None:
+        for chunk in self._divided:
+            chunk.start_param_sync(force_sync=True)
+
+
+def _members_of(optimizer: Any) -> list[Any]:
+    """Return the optimizers in a chain that are no chains themselves."""
+    if not hasattr(optimizer, "chained_optimizers"):
+        return [optimizer]
+    return [member for link in optimizer.chained_optimizers for member in _members_of(link)]
+
+
+class _RandomStates(Fields):
+    """Megatron's own generators for dropout, which differ between the ranks."""
+
+    def read(self) -> dict[str, Any]:
+        states = tensor_parallel.get_cuda_rng_tracker().get_states()
+        return {name: tensor_parallel.convert_cuda_rng_state(states[name]) for name in states}
+
+    def write(self, values: dict[str, Any]) -> None:
+        tracker = tensor_parallel.get_cuda_rng_tracker()
+        states = tracker.get_states()
+        for name, value in values.items():
+            if isinstance(states.get(name), torch.Generator):  # CUDA graphs keep this object
+                states[name].set_state(value)
+            else:
+                states[name] = value
+        tracker.set_states(states)
+
+
+class _LossScales(Fields):
+    """The scalers of fp16. The experts have their own, which sees other overflows."""
+
+    def __init__(self, scalers: Sequence[Any]) -> None:
+        self._scalers = {str(index): scaler for index, scaler in enumerate(scalers) if scaler}
+
+    def read(self) -> dict[str, Any]:
+        return {key: scaler.state_dict() for key, scaler in self._scalers.items()}
+
+    def write(self, values: dict[str, Any]) -> None:
+        for key, scaler in self._scalers.items():
+            scaler.load_state_dict(values[key])
+
+
+class Schedule(Fields):
+    """A scheduler. Its own rules decide whether a later start may have other settings."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    def read(self) -> dict[str, Any]:
+        return dict(self._scheduler.state_dict())
+
+    def write(self, values: dict[str, Any]) -> None:
+        self._scheduler.num_steps = 0  # a load adds its steps to these
+        try:
+            self._scheduler.load_state_dict(values)
+        except AssertionError as error:
+            raise ConfigError(f"{error}, so --override-opt-param-scheduler is needed") from None
+
+
+def check_settings(model: Any, ddp: Any, optimizer: Any) -> None:
+    """Raise ConfigError if these configurations have state or communication that the job cannot
+    see. Name those that only lack a test."""
+    require_release("megatron.core")
+    require(MEGATRON_CORE)
+    refuse(_unseen_state(model, ddp, optimizer) | _unseen_communication(model, optimizer))
+    untested = {
+        "FP8 or FP4": model.fp8 or model.fp4,
+        "CUDA graphs": model.cuda_graph_impl != "none",
+        "generalized tensor parallelism": (
+            max(model.gtp_weight_remat_size, model.expert_gtp_weight_remat_size) > 1
+        ),
+        "use_precision_aware_optimizer": optimizer.use_precision_aware_optimizer,
+        f"the optimizer {optimizer.optimizer}": optimizer.optimizer != "adam",
+        "nccl_ub": ddp.nccl_ub,
+    }
+    for name in filter(untested.get, untested):
+        note_untested(f"Megatron with {name}")
+
+
+def _unseen_state(model: Any, ddp: Any, optimizer: Any) -> dict[str, Any]:
+    """Return whether each setting is in use, by its name and its risk."""
+    return {
+        "FSDP, which keeps the weights in buffers of its own": (
+            ddp.use_megatron_fsdp or "FullySharded" in type(ddp).__name__
+        ),
+        f"the FP8 recipe {model.fp8_recipe}, whose history of scales the job cannot see": (
+            model.fp8 and model.fp8_recipe in ("delayed", "custom")
+        ),
+        "fp8_param_gather or fp4_param_gather, whose weights hide their values": (
+            model.fp8_param or model.fp4_param
+        ),
+        "optimizer_cpu_offload, whose copies the job does not restore": (
+            optimizer.optimizer_cpu_offload
+        ),
+        "overlap_param_gather in a layer-wise optimizer, whose weights change after the step": (
+            optimizer.use_layer_wise_distributed_optimizer and ddp.overlap_param_gather
+        ),
+    }
+
+
+def _unseen_communication(model: Any, optimizer: Any) -> dict[str, Any]:
+    """Like `_unseen_state`."""
+    unseen = "whose communication the job cannot abort"
+    return {
+        f"the token dispatcher flex, {unseen}": (
+            model.num_moe_experts and model.moe_token_dispatcher_type == "flex"
+        ),
+        f"moe_megakernel_backend, {unseen}": model.moe_megakernel_backend,
+        f"tp_comm_overlap, {unseen}": model.tp_comm_overlap,
+        f"symmetric_ar_type, {unseen}": model.symmetric_ar_type,
+        f"UCC between the stages, {unseen}": model.pipeline_model_parallel_comm_backend == "ucc",
+        "a CUDA graph of a whole iteration or of the optimizer, which runs without the job": (
+            model.cuda_graph_impl == "full_iteration" or optimizer.optimizer_cuda_graph
+        ),
+    }
+
+
+def refuse(risks: dict[str, Any]) -> None:
+    """Raise ConfigError with the first one of these reasons that applies."""
+    for reason in filter(risks.get, risks):
+        raise ConfigError(
+            f"Megatron cannot recover with {reason}: turn it off, or run the plain script with "
+            "--max-restarts"
+        )
