@@ -877,6 +877,8 @@ class _Worker:
                 self._find_checkpoint()
         if variables := imports.variables_of_script(NETWORK_PREFIXES):
             client.send(wire.NetworkVariables(variables))
+        if variables := imports.variables_of_script(wire.CACHE_VARIABLES):
+            client.send(wire.CacheVariables(variables))
         if reports:
             step, timeout_s = self._persisted_step(), timeouts.longest_s()
             client.send(ev.WorkerReady(wire.SELF, step, context.parallel, timeout_s, CODE.digest))

@@ -77,6 +77,16 @@ class NetworkVariables(Message, frozen=True):
     values: dict[str, str]
 
 
+CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TRITON_HOME")
+
+
+class CacheVariables(Message, frozen=True):
+    """Those of `CACHE_VARIABLES` that the script has set before its train function. The agent
+    shares the files in these directories with other nodes."""
+
+    values: dict[str, str]
+
+
 class Renew(Message, frozen=True):
     """This process ends now. Let a new one continue as the same worker, with these variables.
 
@@ -276,6 +286,7 @@ FromWorker = Union[
     HandlesStop,
     Imported,
     NetworkVariables,
+    CacheVariables,
     CollectiveFound,
     Renew,
     ConnectToNextNode,

@@ -21,6 +21,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from resilient.errors import ConfigError, RendezvousError
@@ -39,6 +40,7 @@ from resilient.protocol.model import (
 )
 from resilient_run import slurm
 from resilient_run.agent import backends, copy_survey, init_reaper, next_node
+from resilient_run.agent.compiler_cache import sharing
 from resilient_run.agent.control import ControlSocket, DrainCommand, DrainRequests, UpdateCommand
 from resilient_run.agent.health import Health
 from resilient_run.agent.leading import Leading
@@ -117,7 +119,7 @@ class Agent:
         self.status = StatusServer(self.logs.run_directory, self.describe)
         others = code_versions.OtherAgents(
             lambda: self.meeting.addresses if self.meeting is not None else (),
-            self._ask_for_code,
+            partial(self._ask_for_code, code_versions.QUESTION),
             self._key,
             bool(options.rendezvous.secret),
         )
@@ -135,6 +137,12 @@ class Agent:
             lost=self._lose_zygote,
             connect=self._connect_to_next_node,
             fail=self._end_with,
+        )
+        self.compiler_cache = sharing.CacheSharing(
+            options.node,
+            others._replace(ask=partial(self._ask_for_code, sharing.QUESTION)),
+            lambda: self.pool.cache_variables,
+            self.console.say,
         )
         self.updates = UpdateRequests(self.pool, lambda: self.state, self._ask_leader)
         self.drains = DrainRequests(options.node, self._ask_leader, self.updates.is_switching)
@@ -201,6 +209,7 @@ class Agent:
                 copy_survey.QUESTION: self.survey.own,
                 next_node.QUESTION: self.links.own_address,
                 code_versions.QUESTION: code.answer,
+                sharing.QUESTION: self.compiler_cache.answer,
             },
         )
         self.peers = peers.Peers(
@@ -443,6 +452,7 @@ class Agent:
         """End all workers of this node, and then tell the other nodes."""
         self.peers.close()
         self.node_tests.close()
+        self.compiler_cache.close()
         if self.leading is not None:
             self.leading.stop()
         gone = await self.pool.wait_all_gone(goes_on=self.next_training is not None)
@@ -625,6 +635,7 @@ class Agent:
         if isinstance(event, nm.Changed) and isinstance(event.change, ch.Published):
             self._close_stores(event.change.plan.generation)
             self.pool.code.follow(event.change.plan)
+            self.compiler_cache.follow(event.change.plan)
         elif isinstance(event, nm.Changed) and isinstance(event.change, ch.Closed):
             if not self.has_seen_end:
                 slurm.tell_end()
@@ -832,10 +843,11 @@ class Agent:
         question, timeout_s = copy_survey.QUESTION, copy_survey.TIMEOUT_S
         return await peers.ask(other, self._hello(), self._key(), question, NodeCopies, timeout_s)
 
-    async def _ask_for_code(self, name: str, topic: str) -> bytes | None:
+    async def _ask_for_code(self, subject: str, name: str, topic: str) -> bytes | None:
+        """Ask another agent for source files, or for compiled ones."""
         if self.meeting is None or (other := self.meeting.addresses.get(name)) is None:
             return None
-        question = f"{code_versions.QUESTION}:{topic}"
+        question = f"{subject}:{topic}"
         limits = code_versions.TIMEOUT_S, code_versions.MAX_ANSWER_BYTES
         return await peers.ask(other, self._hello(), self._key(), question, bytes, *limits)
 

@@ -116,6 +116,7 @@ class WorkerPool:
         roles: the role of each node. See `RendezvousSession` in agent/session.py.
         worker_logs: the log files of every worker that was ever started on this node.
         network_variables: the environment variables for the network that the script has set.
+        cache_variables: those for the caches of the compilers.
     """
 
     def __init__(
@@ -146,6 +147,7 @@ class WorkerPool:
         self.roles: Mapping[str, str] = {}
         self.worker_logs: dict[Worker, WorkerLogs] = {}
         self.network_variables: Mapping[str, str] = {}
+        self.cache_variables: Mapping[str, str] = {}
         self.is_warm: asyncio.Future[None] | None = None
         self.detector = Detector(options.limits)
         self._trains_on: wire.TrainsOn | None = None
@@ -838,6 +840,8 @@ class WorkerPool:
                 process.collective = message.name
             case wire.NetworkVariables():
                 self.network_variables = message.values
+            case wire.CacheVariables():
+                self.cache_variables = message.values
             case wire.Imported():
                 self._on_imported(message)
             case wire.ConnectToNextNode():

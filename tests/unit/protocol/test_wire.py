@@ -65,6 +65,7 @@ FROM_WORKER: list[wire.Message] = [
     wire.ConnectToNextNode(1),
     wire.Imported(("transformers", "transformers.models")),
     wire.NetworkVariables({"NCCL_IB_HCA": "mlx5"}),
+    wire.CacheVariables({"TRITON_CACHE_DIR": "/scratch/triton"}),
 ]
 FROM_AGENT: list[wire.Message] = [
     wire.Start(

@@ -31,6 +31,8 @@ args.out.mkdir(exist_ok=True)
 torch.manual_seed(0)
 data = torch.randn(48, 8)
 graphs, calls = [], []
+if args.habit == "inductor":  # the agent does not see this variable in its own environment
+    os.environ["TORCHINDUCTOR_CACHE_DIR"] = os.environ["CACHE_OF_NODE"]
 
 
 def backend(graph, inputs):
@@ -104,6 +106,8 @@ def train(job):
     elif args.habit == "outside":
         model = DDP(net)
         forward = torch.compile(model, backend=backend)
+    elif args.habit == "inductor":
+        model = forward = DDP(torch.compile(net))
     else:
         model = forward = DDP(torch.compile(net, backend=backend) if args.compile else net)
     optimizer = torch.optim.AdamW(model.parameters())
@@ -152,6 +156,9 @@ def main(job):
     finally:
         call = {"is_rehearsal": job.is_rehearsal, "rank": job.rank, "pid": os.getpid()}
         call["device"] = str(job.device)
+        if args.habit == "inductor":
+            counts = torch._dynamo.utils.counters["inductor"]
+            call["cache"] = [counts["fxgraph_cache_hit"], counts["fxgraph_cache_miss"]]
         with open(args.out / "calls.jsonl", "a") as file:
             file.write(json.dumps({**call, "num_graphs": len(graphs) - num_before}) + "\n")
 
