@@ -40,7 +40,7 @@ nav:
   - Large frameworks:
       - torchtitan: frameworks/torchtitan.md
       - DeepSpeed: frameworks/deepspeed.md
-      - Megatron-Core: frameworks/megatron.md
+      - Megatron: frameworks/megatron.md
       - Write an adapter: frameworks/adapters.md
   - Operate:
       - Several nodes: operate/multi-node.md

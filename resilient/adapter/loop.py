@@ -126,6 +126,12 @@ class Loop(Protocol):
     def protect(self, objects: dict[str, Any]) -> None:
         """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""
 
+    def leave_out(self, *objects: Any) -> None:
+        """Let no line name the changes of these objects, such as the timers of the framework.
+
+        Call this before `protect`, for objects on which the training does not depend.
+        """
+
     def show_total(self, num_steps: int) -> None:
         """Tell the agent with which step the training will end."""
 

@@ -39,7 +39,7 @@ ACCELERATE: Names = {"accelerate/state": "_reset_state _shared_state"}
 MEGATRON_CORE: Names = {"megatron/core/optimizer/distrib_optimizer": "shard_float16_groups"}
 MEGATRON_LM: Names = {
     "megatron.training.training:": "_TRAIN_START_TIME backfill_consumed_samples_from_iteration "
-    "checkpoint_and_decide_exit get_moe_metrics_tracker maybe_finalize_async_save",
+    "checkpoint_and_decide_exit get_moe_metrics_tracker maybe_finalize_async_save stimer",
     "megatron.training.checkpointing:": "get_checkpoint_tracker_filename maybe_msc",
     "megatron/training/state": "consumed_train_samples consumed_valid_samples "
     "num_floating_point_operations_so_far skipped_train_samples",

@@ -128,6 +128,10 @@ class FrameworkLoop:
             raise ConfigError(f"job.adapt() uses the name {name} itself: choose another one")
         self._call.protect(objects | self._objects)
 
+    def leave_out(self, *objects: Any) -> None:
+        if self._call.loop_changes is not None:
+            self._call.loop_changes.leave_out(*objects)
+
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)
 

@@ -46,11 +46,11 @@ class LoopChanges:
         self._unread: set[str] = set()
         self._named: set[str] = set()
         self._handled: Collection[str] = ()
-        self._trainer_id = 0
+        self._left_out: set[int] = set()
 
-    def leave_out(self, trainer: Any) -> None:
-        """Leave the attributes of this object to its adapter."""
-        self._trainer_id = id(trainer)
+    def leave_out(self, *objects: Any) -> None:
+        """Leave the attributes of these objects to an adapter."""
+        self._left_out.update(map(id, objects))
 
     def begin(
         self,
@@ -73,7 +73,7 @@ class LoopChanges:
         self._restored = {
             *restored_ids({**protected, **attributes}),
             *OF_PYTHON,
-            self._trainer_id,
+            *self._left_out,
             *map(id, generators),
         }
         # A search finds further packages, which would give the next search other paths.

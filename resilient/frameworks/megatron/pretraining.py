@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from megatron.core import parallel_state
 from megatron.training import checkpointing, global_vars, training
 
 from resilient.adapter import (
@@ -150,6 +151,9 @@ class Pretraining:
         if not self._has_loaded:  # there is no --load
             self._load(*built, restore_training_state=True)
         self._progress = _Progress(state)
+        # pretrain_gpt.py has names for these, but its user cannot protect them.
+        loop.leave_out(parallel_state, global_vars.get_timers(), training.stimer, state)
+        global_vars.get_args().curr_iteration = 0  # `pretrain` does this after the set-up
         objects = state_of(_named(chunks), "optimizer", optimizer)
         self._shard = objects["optimizer"]
         loop.protect(objects | {"scheduler": Schedule(scheduler), "progress": self._progress})
@@ -228,6 +232,7 @@ class Pretraining:
             must_exit = self._end_iteration(training.checkpoint_and_decide_exit, given)
             if must_exit and step > self._first_step:
                 training.maybe_finalize_async_save(blocking=True, terminate=True)
+                given["callback_manager"].trigger("on_train_end")
                 sys.exit(0)
 
     def _repeat_evaluation(self, given: dict[str, Any]) -> None:

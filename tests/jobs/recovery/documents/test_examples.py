@@ -210,6 +210,29 @@ def test_the_detector_of_the_guide_takes_the_spike_back(launch, tmp_path: Path) 
     assert "118656 parameters, held-out loss 2." in run.stdout, run.text()
 
 
+@pytest.mark.slow
+def test_another_package_registers_the_adapter_of_the_page(tmp_path: Path) -> None:
+    """The blocks of the page become a framework, an installed adapter, and a script."""
+    page = "docs/frameworks/adapters.md"
+    program, adapter = blocks_of(page, "python")
+    framework, shard, script = re.split(r"^(?=class EngineShard|@resilient)", program, flags=re.M)
+    (entry,) = re.findall(r"^\w+ = .*", blocks_of(page, "toml")[0], re.M)
+    script = script.replace("EngineShard(engine)", "engine")
+    files = {
+        "engine.py": framework,
+        "resilient_engine.py": f"from engine import *\n{shard}{adapter}",
+        "resilient_engine-1.dist-info/METADATA": "Name: resilient-engine\nVersion: 1\n",
+        "resilient_engine-1.dist-info/entry_points.txt": f"[resilient.adapters]\n{entry}\n",
+    }
+    (tmp_path / "site/resilient_engine-1.dist-info").mkdir(parents=True)
+    for name, text in files.items():
+        (tmp_path / "site" / name).write_text(text.replace('"', "") if "-info" in name else text)
+    (tmp_path / "train.py").write_text(f"from engine import *\n{script}")
+    command = "PYTHONPATH=$PWD/site:$PYTHONPATH resilient check --nproc-per-node 2 train.py"
+    output = run_command(command, tmp_path, 600)
+    assert "All runs match" in output, output
+
+
 def run_command(text: str, tmp_path: Path, timeout_s: float) -> str:
     """Run lines of a shell in this directory, check that they succeed, and return the output."""
     for name, module in (

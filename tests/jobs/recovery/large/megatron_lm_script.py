@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import torch
+from megatron.core import parallel_state
 from megatron.training import checkpointing, get_train_state, losses, training
 from msgspec.structs import replace
 
@@ -47,7 +48,8 @@ def fail_once(place: str) -> None:
 
 
 def language_model_loss(*inputs, below=losses.language_model_loss, **options):
-    result = below(*inputs, **options)
+    with training.stimer(bdata=True):
+        result = below(*inputs, **options)
     of_microbatches.append(result[0].item())
     return result
 
@@ -85,6 +87,13 @@ def save_loader(batches, step, *inputs, below=checkpointing.maybe_save_dataloade
         file.write(f"{step}\n")
 
 
+def set_up(*inputs, below=training.setup_model_and_optimizer, **options):
+    """Give global names to objects of Megatron, as pretrain_gpt.py does."""
+    globals().update(mpu=parallel_state, stimer=training.stimer)
+    globals().update(of_megatron=training.get_args(), config=training.get_run_config())
+    return below(*inputs, **options)
+
+
 def train(forward, chunks, *inputs, below=training.train, **options):
     def note_tensors(_) -> None:
         tensors = [t for chunk in chunks for t in (*chunk.parameters(), *chunk.module.buffers())]
@@ -99,6 +108,7 @@ losses.language_model_loss, checkpointing.maybe_save_dataloader_state = (
     language_model_loss,
     save_loader,
 )
+training.setup_model_and_optimizer = set_up
 training.train_step, training.evaluate = train_step, evaluate
 if args.copying_adam:
     torch.optim.AdamW = CopyingAdam

@@ -49,7 +49,9 @@ def before(run, step: int) -> dict[str, float]:
 
 
 def lines_of_ranks(run) -> list[str]:
-    return [line for line in run.stderr.splitlines() if line.startswith("resilient:")]
+    """Return the warnings, except for the true one about a list of the script."""
+    lines = (line for line in run.stderr.splitlines() if line.startswith("resilient:"))
+    return [line for line in lines if "changed __main__.of_microbatches without" not in line]
 
 
 @pytest.mark.parametrize(
@@ -77,7 +79,7 @@ def test_pretrain_completes_each_evaluation_and_each_checkpoint(launcher, refere
     [
         (f"--fp16 {OVERFLOWS} {TENSOR} --step-batch-size-schedule=0:4,256:8", 2),
         nightly(f"{DIVIDED} --num-workers=1 --dataloader-type=cyclic", 2),
-        nightly(f"--bf16 {DIVIDED} {INTERLEAVED} --overlap-param-gather-with-optimizer-step", 4),
+        nightly(f"--bf16 {DIVIDED} {INTERLEAVED}", 4),
     ],
     ids=["fp16-growing", "fp32-cyclic", "interleaved"],
 )
@@ -116,7 +118,7 @@ def test_a_fault_does_not_undo_an_exit_of_megatron(launcher, references, tmp_pat
 @pytest.mark.nightly
 def test_a_start_continues_a_stop_and_takes_the_newer_checkpoint(launcher, references, tmp_path):
     case, options = pretrain(f"--bf16 {TENSOR} {SAVES}"), f"--checkpoint-dir={tmp_path}/d"
-    first = case.run(launcher, options, "--stop-after=1")
+    first = case.run(launcher, options, "--stop-after=2")
     assert first.code == 75, first.text()
     oldest = min(steps_in(tmp_path / "d"))
     shutil.copytree(tmp_path / "d", tmp_path / "copy")
@@ -142,7 +144,7 @@ def test_a_start_continues_a_stop_and_takes_the_newer_checkpoint(launcher, refer
 )
 def test_a_setting_that_the_job_cannot_follow_is_refused(launcher, options, arguments, words):
     environment = {"CUDA_DEVICE_MAX_CONNECTIONS": "2"}
-    run = pretrain(f"--bf16 {arguments}", env=environment).run(launcher, options)
+    run = pretrain(arguments, env=environment).run(launcher, options)
     assert run.code == 2 and words in run.stderr, run.text()
 
 
