@@ -30,7 +30,14 @@ from resilient.adapter import (
 )
 from resilient.frameworks.names import MEGATRON_CORE, require_release
 
-_DEGREES = ("tensor_model", "pipeline_model", "expert_model", "expert_tensor", "context")
+_DEGREES = (
+    "tensor_model_parallel_size",
+    "pipeline_model_parallel_size",
+    "virtual_pipeline_model_parallel_size",
+    "expert_model_parallel_size",
+    "expert_tensor_parallel_size",
+    "context_parallel_size",
+)
 
 
 class MegatronCoreSupport(Adapter):
@@ -79,7 +86,7 @@ class MegatronShard(Shard):
         check_settings(model, ddp, optimizer.config)
         self._divided = chunks if ddp.use_distributed_optimizer else []
         self.derives_late = ddp.overlap_param_gather
-        self.layout = str([getattr(model, f"{kind}_parallel_size") for kind in _DEGREES])
+        self.layout = str([getattr(model, name) for name in _DEGREES])
         self._members = [member for member in _members_of(optimizer) if member.optimizer]
         self._views = []
         for member in self._members:

@@ -153,7 +153,8 @@ class Pretraining:
         self._progress = _Progress(state)
         # pretrain_gpt.py has names for these, but its user cannot protect them.
         loop.leave_out(parallel_state, global_vars.get_timers(), training.stimer, state)
-        global_vars.get_args().curr_iteration = 0  # `pretrain` does this after the set-up
+        options = global_vars.get_args()
+        options.curr_iteration = 0  # `pretrain` does this after the set-up
         objects = state_of(_named(chunks), "optimizer", optimizer)
         self._shard = objects["optimizer"]
         loop.protect(objects | {"scheduler": Schedule(scheduler), "progress": self._progress})
@@ -205,7 +206,7 @@ class Pretraining:
         _check_hooks(given)
         callbacks = given["callback_manager"]
         callbacks.register("on_train_start", lambda _: self._complete_step(given))
-        callbacks.register("on_train_step_start", lambda _: setattr(self, "_is_in_step", True))
+        callbacks.register("on_train_step_start", self._begin_step)
         callbacks.register("on_train_end", lambda _: self._commit())
         patch(training, "update_num_microbatches", around(self._begin_iteration))
         self._loop.show_total(self._config.train.train_iters)
@@ -270,6 +271,9 @@ class Pretraining:
         """Replaces `update_num_microbatches`. An iteration of --iterations-to-skip has no log."""
         self._commit()
         return below(*args, **kwargs)
+
+    def _begin_step(self, context: Any) -> None:
+        self._is_in_step = True
 
     def _log(self, below: Any, *args: Any, **kwargs: Any) -> Any:
         """Replaces `training_log`."""
