@@ -11,6 +11,9 @@ BIN  := $(VENV)/bin
 GPU_TORCH ?= 2.14.1
 HAS_GPU   := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
 GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)$(if $(filter-out file,$(origin GPU_TORCH)),-torch-$(GPU_TORCH))
+# torchtitan needs a newer torch, so it has an environment of its own.
+TITAN_TORCH := 2.15.0
+TITAN_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)-titan
 
 # Each target shows its most expensive tests, and records the times of all in build/tests/TARGET.xml.
 RECORD = --costs=10 --junitxml=build/tests/$@.xml
@@ -62,11 +65,11 @@ ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor 
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-megatron test-programs test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-megatron test-programs test-gpu-all test-slurm test-kubernetes test-ray
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
@@ -83,11 +86,18 @@ test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loader
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
 
 # They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
-test-large: large-venv ## test torchtitan and DeepSpeed (Python 3.11 or later)
+test-large: large-venv ## test DeepSpeed (Python 3.11 or later)
 	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
-	  -m '$(BY_DAY) slow' tests/jobs/recovery/large
+	  -m '$(BY_DAY) slow' -k 'not torchtitan' tests/jobs/recovery/large
 
 large-venv: $(GPU_VENV)-large/.large gpu-venv
+
+test-torchtitan: titan-venv ## test torchtitan (Python 3.11 or later)
+	$(TITAN_VENV)/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
+	  -m '$(BY_DAY) slow' -k torchtitan tests/jobs/recovery/large
+
+titan-venv:
+	+@$(EACH) GPU_TORCH=$(TITAN_TORCH) $(TITAN_VENV)/.titan gpu-venv
 
 # The plugin is that of a newer release, which this environment hides. DeepSpeed 0.18.4 cannot compile its Adam for CPUs with torch 2.14.
 test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSpeed as they pin it (Python 3.11 or later)
@@ -135,8 +145,8 @@ test-gpu: ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
 test-gpu-quick: gpu-venv
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
 
-test-gpu-torchtitan: large-venv
-	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
+test-gpu-torchtitan: titan-venv
+	$(TITAN_VENV)/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
 	  -m slow -k as_it_is_shipped tests/jobs/recovery/large/test_torchtitan.py
 
 test-gpu-nccl2: export TORCH_DIST_USE_NCCL2 := 1
@@ -236,16 +246,25 @@ $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-
 	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt $(PACKAGES$(@F))
 	@rm $(@D)/.unfinished && touch $@
 
-# This environment sees the packages of the GPU environment. torchtitan and its older datasets come without
-# their requirements, which exclude our release of transformers.
+# This environment sees the packages of the GPU environment.
 SITE_OF = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 INSTALL_LARGE = $(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt
 $(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu
 	@echo 'setting up $(@D) (once)'
 	@$(PYTHON) -m venv --clear $(@D)
 	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
-	@sed 's/^datasets==.*/datasets==4.7.0/' $(<D)/constraints.txt >$(@D)/constraints.txt
-	@$(INSTALL_LARGE) deepspeed httpx spmd_types torch_checkpointing tyro
+	@cp $(<D)/constraints.txt $(@D)/constraints.txt
+	@$(INSTALL_LARGE) deepspeed
+	@$(INSTALL_LARGE) --no-deps -e .
+	@touch $@
+
+# torchtitan and its older datasets come without their requirements, which exclude our release of transformers.
+$(TITAN_VENV)/.titan: $(GPU_VENV)/.gpu
+	@echo 'setting up $(@D) (once)'
+	@$(PYTHON) -m venv --clear $(@D)
+	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
+	@sed -e 's/^datasets==.*/datasets==4.7.0/' -e 's/^grain==.*/grain==0.2.18/' $(<D)/constraints.txt >$(@D)/constraints.txt
+	@$(INSTALL_LARGE) einops grain httpx spmd_types torch_checkpointing torch_remat renderers
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
 

@@ -6,14 +6,15 @@ This is an ordinary configuration, and knows nothing of resilient. It needs two 
         -m resilient.torchtitan --module examples.titan_config --config small_llama
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pydoc_data.topics import topics
 
-from datasets import Dataset
+from torch.nn.functional import scaled_dot_product_attention
+from torchtitan.components.data import ConcatThenSplitPackingConfig
+from torchtitan.components.data.text_datasets import DATASETS
 from torchtitan.components.tokenizer import BaseTokenizer
-from torchtitan.hf_datasets import DatasetConfig, text_datasets
-from torchtitan.models.common.attention import ScaledDotProductAttention
-from torchtitan.models.llama3.config_registry import llama3_debugmodel
+from torchtitan.models.common.attention import InnerAttention
+from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 
 class Bytes(BaseTokenizer):
@@ -34,31 +35,47 @@ class Bytes(BaseTokenizer):
         return 256
 
 
-def paragraphs(path):
-    texts = [part for name in sorted(topics) for part in topics[name].split("\n\n")]
-    return Dataset.from_dict({"text": texts}).to_iterable_dataset()
+class Paragraphs:
+    def build(self):
+        return [{"text": part} for name in sorted(topics) for part in topics[name].split("\n\n")]
 
 
-text_datasets.DATASETS["help"] = DatasetConfig("", paragraphs, lambda sample: sample["text"])
+class PlainAttention(InnerAttention):
+    """Causal attention that needs neither a compiler nor a special kernel."""
+
+    @dataclass(kw_only=True, slots=True)
+    class Config(InnerAttention.Config):
+        """This attention has no options."""
+
+    def __init__(self, config):
+        super().__init__()
+
+    def forward(self, q, k, v, *, scale=None, enable_gqa=False, **others):
+        by_head = (tensor.transpose(0, 1) for tensor in (q, k, v))
+        options = {"is_causal": True, "scale": scale, "enable_gqa": enable_gqa}
+        return scaled_dot_product_attention(*by_head, **options).transpose(0, 1)
 
 
-def with_help_texts(config):
+def with_help_texts(config, source=None):
     """Replace the tokenizer and the data, which the package of torchtitan does not have."""
     config.tokenizer, config.hf_assets_path = Bytes.Config(), "."
-    config.dataloader.dataset = config.validator.dataloader.dataset = "help"
+    texts = replace(DATASETS["c4_test"], source=source or Paragraphs())
+    config.dataloader.dataset = ConcatThenSplitPackingConfig(dataset=texts)
     config.debug.seed = 0
     return config
 
 
 def made_small(config):
-    layers = config.model_spec.model.layers
-    del layers[2:]
-    for layer in layers:  # FlexAttention would need a compiler
-        layer.attention.inner_attention = ScaledDotProductAttention.Config()
-    config.training.local_batch_size, config.training.seq_len, config.training.steps = 2, 16, 20
-    config.training.mixed_precision_param = "float32"  # so that attention needs no special kernel
+    del config.model.layers[2:]
+    for layer in config.model.layers:
+        inner = layer.attention.inner_attention  # latent attention has a further level
+        owner = inner if hasattr(inner, "inner_attention") else layer.attention
+        owner.inner_attention = PlainAttention.Config()
+    config.model.local_compile_regions = []
+    config.training.num_tokens_per_microbatch_per_dp_rank, config.training.steps = 32, 20
+    config.training.mixed_precision_param = "float32"
     return with_help_texts(config)
 
 
 def small_llama():
-    return made_small(llama3_debugmodel())
+    return made_small(llama3_debugmodel(seq_len=16))

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import importlib
+from functools import partial
+from typing import Any
 
 import resilient
 from resilient.frameworks.names import require_release
+from resilient.protocol.startup import read_settings
 from resilient.stderr import say
 
 
@@ -14,6 +17,25 @@ def train(job: resilient.Job) -> None:
     program = importlib.import_module("torchtitan.train")
     job.adapt(program)
     program.main()
+
+
+def _meshes() -> dict[str, Any]:
+    """Return the arguments of `resilient.train` for a job whose number of ranks may change.
+
+    The job must know its meshes before it has ranks, so this loads the config once more.
+    """
+    from torchtitan.config import ConfigLoader, apply_overrides
+    from torchtitan.trainer import Trainer
+
+    from resilient.frameworks.torchtitan import mesh_for
+
+    config = ConfigLoader().load()
+    if not isinstance(config, Trainer.Config):
+        return {}  # the adapter refuses it
+    if config.override.imports:
+        apply_overrides(config.override, config)
+    axes = "dp_replicate", "dp_shard"
+    return {"mesh": partial(mesh_for, config.parallelism), "data_axes": axes}
 
 
 def main() -> None:
@@ -26,7 +48,7 @@ def main() -> None:
         say(f"{error}: install the extra [torchtitan]" if is_missing else str(error))
         raise SystemExit(2) from None
     importlib.import_module("torchtitan.train")
-    resilient.train(train)()
+    resilient.train(**_meshes() if read_settings().resizing_option else {})(train)()
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView, Shard
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.internals import Internals
+from resilient.torch_private.tensors import local_tensor, look_into
 
 __all__ = [
     "Adapter",
@@ -42,6 +43,8 @@ __all__ = [
     "dump",
     "gather",
     "load",
+    "local_tensor",
+    "look_into",
     "note_timeout",
     "note_untested",
     "patch",

@@ -74,7 +74,13 @@ class Adapter:
     A package registers its subclass as an entry point in the group "resilient.adapters". The name
     of the entry point is that of a module. Once the script has imported this module, the process
     creates one object of the subclass, without arguments.
+
+    Attributes:
+        takes_mesh: `adapt` also works in a train function with `mesh=`. The framework must then
+            divide its model in the way that this function returns for the number of ranks.
     """
+
+    takes_mesh = False
 
     def begin_call(self, place: CallPlace) -> None:
         """Reset what the framework remembers of the last call of the train function.
@@ -92,6 +98,14 @@ class Adapter:
         of private names.
         """
         return False
+
+    def why_unfit(self) -> str:
+        """Return what the last call has left behind that would harm a further one, or "".
+
+        An example is memory of the GPU. The job asks after it has freed the last generation. Only
+        this rank then continues in a new process, and one line gives the reason.
+        """
+        return ""
 
     def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
         """Return the arguments of `job.protect`, with a `Shard` in place of the framework's state.

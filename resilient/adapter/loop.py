@@ -40,6 +40,7 @@ class Loop(Protocol):
             settings now, and these count.
         is_repeated: the train function was called before, also in an earlier start.
         resizing_option: the option with which the number of ranks may change, or "".
+        has_mesh: the train function has `mesh=`; see `Adapter.takes_mesh`.
     """
 
     device: torch.device
@@ -47,6 +48,7 @@ class Loop(Protocol):
     is_start: bool
     is_repeated: bool
     resizing_option: str
+    has_mesh: bool
 
     @property
     def first_world_size(self) -> int:
@@ -130,6 +132,18 @@ class Loop(Protocol):
         """Let no line name the changes of these objects, such as the timers of the framework.
 
         Call this before `protect`, for objects on which the training does not depend.
+        """
+
+    def end_at_abort(self, back_end: str) -> None:
+        """End this process as soon as another rank has a fault, and let a new one take its rank.
+
+        Call this before the first use of a back end whose kernels wait for other ranks without
+        NCCL. No abort ends these kernels, so the process could neither read its state nor go on.
+        The job continues from the copies that outlive a process, and blames no GPU. A process
+        outlives a planned pause and an error of its own; see `Adapter.needs_new_process`.
+
+        Args:
+            back_end: its name, for the line that tells the user.
         """
 
     def show_total(self, num_steps: int) -> None:

@@ -79,6 +79,10 @@ def need_new_process() -> bool:
     return any(adapter.needs_new_process() for adapter in active())
 
 
+def why_unfit() -> str:
+    return next(filter(None, (adapter.why_unfit() for adapter in active())), "")
+
+
 def declare(objects: dict[str, Any]) -> dict[str, Any]:
     """Return the protected objects with the shards of all adapters, and with their parts."""
     for adapter in active():

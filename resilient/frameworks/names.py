@@ -14,7 +14,7 @@ RELEASES = {
     "pytorch_lightning": ((2, 5), (2, 7)),
     "megatron.core": ((0, 21), (0, 22)),
     "deepspeed": ((0, 18), (0, 21)),
-    "torchtitan": ((0, 3), (0, 4)),
+    "torchtitan": ((0, 4), (0, 5)),
 }
 """The oldest release that is supported, and the first one that is not tested."""
 
@@ -32,8 +32,10 @@ DEEPSPEED: Names = {
     "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
 }
 TORCHTITAN: Names = {
-    "datasets/iterable_dataset": "_state_dict",
-    "torchtitan/components/checkpointer/dcp": "_create_checkpoint_id _find_load_step _should_save",
+    "torchtitan/components/checkpointer/base": "_create_checkpoint_id _find_load_step _should_save",
+    "torchtitan/components/optim/ema": "_maybe_wait_pending",
+    "torchtitan/models/common/aux_loss": "_group_counts",
+    "torchtitan/quantization/_fsdp_tensor": "_ShardedFSDPTensor _tensor",
 }
 ACCELERATE: Names = {"accelerate/state": "_reset_state _shared_state"}
 MEGATRON_CORE: Names = {"megatron/core/optimizer/distrib_optimizer": "shard_float16_groups"}

@@ -1,28 +1,28 @@
-"""Keeps the position in torchtitan's own loaders.
+"""Keeps the position in torchtitan's own loaders, and divides their batches among fewer ranks.
 
-A *stream* is the data of one data-parallel rank. Its position is a *mark*, which is a state of its
-loader, and the number of steps since this mark. A state contains buffered tokens, so it would cost
-too much in each step. A restore loads the mark, and reads the batches since then again.
-
-torchtitan pickles the state of its loader. The marks use the methods of the base class instead.
+A *stream* is the data of one data-parallel rank at the start of the training. Its position is a
+*mark*, which is a state of its loader, and the number of steps since this mark. A state may contain
+buffered tokens, and several ranks may need it. So it would cost too much in each step. A restore
+loads the mark, and reads the batches since then again.
 """
 
 from __future__ import annotations
 
-import copy
+import dataclasses
 import math
+import pickle
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import islice
 from typing import Any, NamedTuple
 
 import torch
 from datasets import IterableDataset
-from torchdata.stateful_dataloader import StatefulDataLoader
+from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
 
-from resilient.adapter import Fields, Protectable, around, dump, gather, load, patch
+from resilient.adapter import ConfigError, Fields, Protectable, around, dump, gather, load, patch
 
 MARK_EVERY = 20
 """The number of steps between two marks."""
@@ -31,26 +31,30 @@ MAX_MARK_BYTES = 256 << 10
 """Within a very long document, the older mark stays. Each commit sends it to the next node."""
 
 
-def show_loaded_positions() -> None:
-    """Let a stream of `datasets` show a loaded position at once, and not after its next sample.
-
-    A data worker reads the position directly after the load. The next marks and checkpoints would
-    then have the beginning of the stream.
-    """
-
-    def load_state_dict(stream: Any, state: dict[str, Any]) -> None:
-        below(stream, state)
-        stream._state_dict = copy.deepcopy(state)
-
-    below = patch(IterableDataset, "load_state_dict", lambda _: load_state_dict)
-
-
 class Portion(NamedTuple):
     """The data that a stream gives to one step."""
 
     num_batches: int
-    batch_size: int
-    seq_len: int
+    num_tokens_per_microbatch: int
+    max_context_length: int
+
+
+class Share(NamedTuple):
+    """The batches of a step on which one rank trains.
+
+    Attributes:
+        batches: their indexes. The batches of the first stream come first.
+        num_passes: the number of batches that each rank must get, because FSDP2 needs the same
+            number of passes on all ranks. Those that this rank lacks are padding.
+    """
+
+    batches: range
+    num_passes: int
+
+    @classmethod
+    def of(cls, rank: int, num_ranks: int, num_batches: int, num_passes: int) -> Share:
+        start, stop = (place * num_batches // num_ranks for place in (rank, rank + 1))
+        return cls(range(start, stop), num_passes)
 
 
 Mark = tuple[int, bytes, list[int]]
@@ -58,7 +62,7 @@ Mark = tuple[int, bytes, list[int]]
 
 
 @contextmanager
-def shuffled_streams() -> Iterator[list[Any]]:
+def _shuffled_streams() -> Iterator[list[Any]]:
     """Collect the streams of `datasets` that get a shuffle buffer in this context."""
     found = []
 
@@ -71,116 +75,154 @@ def shuffled_streams() -> Iterator[list[Any]]:
         yield found
 
 
+def _with_cursors(state: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return the state of a loader with a converted position for each stream of `datasets`.
+
+    torchtitan pickles these positions, and would unpickle whatever a mark has in their place. So a
+    mark has their plain values, and only bytes of this process are ever unpickled.
+    """
+    if isinstance(state, dict):
+        return {
+            key: convert(value) if key == "hf" else _with_cursors(value, convert)
+            for key, value in state.items()
+        }
+    if type(state) in (list, tuple):
+        return type(state)(_with_cursors(value, convert) for value in state)
+    return state
+
+
+def _unpickled(cursor: Any) -> Any:
+    return pickle.loads(cursor) if isinstance(cursor, bytes) else cursor
+
+
+def _padding_like(batch: Any) -> Any:
+    """Return a batch that counts neither for the loss nor for the routers of the experts."""
+    if type(batch) is not TokenizedTrainingMicrobatch:
+        raise ConfigError(
+            f"torchtitan cannot continue on this number of ranks with a {type(batch).__name__}, "
+            "because the job cannot make padding for it: start with the first number of ranks"
+        )
+    return dataclasses.replace(
+        batch,
+        labels=torch.full_like(batch.labels, IGNORE_INDEX),
+        padding_mask=torch.ones_like(batch.padding_mask),
+        loss_token_counts=torch.zeros_like(batch.loss_token_counts),
+        routing_token_counts=torch.zeros_like(batch.routing_token_counts),
+    )
+
+
 class Streams:
     """The loaders of this rank, in the place of torchtitan's one loader.
 
     Attributes:
         marks: of each stream, by its data-parallel rank.
-        has_buffer: the state of a loader lacks the samples in its shuffle buffer. So the first mark
-            stays, and a restore reads all batches since then again.
+        has_buffer: the state of a loader lacks the samples in a shuffle buffer of `datasets`. So
+            the first mark stays, and a restore reads all batches since then again.
 
     Args:
-        build: makes another loader, and takes the keywords of torchtitan for its place and sizes.
-        pads: another rank trains on the last stream. This rank only keeps pace with it, because
-            FSDP2 needs the same number of passes on all ranks.
+        build: makes a loader. It takes the keywords of torchtitan for its rank and its sizes.
         shares: every rank keeps the marks of all streams, because it may take any of them over.
     """
 
     def __init__(
-        self,
-        loaders: Sequence[Any],
-        portion: Portion,
-        build: Callable[..., Any],
-        *,
-        pads: bool = False,
-        shares: bool = False,
+        self, build: Callable[..., Any], portion: Portion, share: Share, *, shares: bool
     ) -> None:
         self.marks: dict[int, Mark] = {}
-        self.has_buffer = False
-        self._loaders, self._portion, self._build = loaders, portion, build
-        self._pads, self._shares = pads, shares
-        self._iterators: list[Iterator[Any]] = []
+        self._build, self._portion, self._share, self._shares = build, portion, share, shares
+        # A rank without any batch reads one, because its padding needs the shapes.
+        indexes = share.batches or [share.batches.start]
+        streams = sorted({index // portion.num_batches for index in indexes})
+        with _shuffled_streams() as shuffled:
+            self._loaders = {stream: self._make(stream, portion) for stream in streams}
+        self.has_buffer = bool(shuffled)
+        self._iterators: dict[int, Iterator[Any]] = {}
         self._step = self._first_step = 0
-        for loader in loaders:  # a state counts its batches from the newest snapshot of the workers
-            every = loader.snapshot_every_n_steps or 0
-            loader.snapshot_every_n_steps = math.gcd(every, MARK_EVERY * portion.num_batches)
+
+    def _make(self, stream: int, portion: Portion) -> Any:
+        return self._build(
+            dp_rank=stream,
+            num_tokens_per_microbatch=portion.num_tokens_per_microbatch,
+            max_context_length=portion.max_context_length,
+        )
 
     def begin(self, step: int) -> None:
         """Mark the beginning, or the position in a checkpoint that torchtitan has just loaded."""
         self._step = self._first_step = step
-        self._mark([its.next_iter_state for its in self._loaders])
+        self._mark(self._states())
 
-    def _mark(self, states: Sequence[Any], max_bytes: float = math.inf) -> None:
+    def _states(self) -> dict[int, Any]:
+        return {stream: loader.state_dict() for stream, loader in self._loaders.items()}
+
+    def _mark(self, states: dict[int, Any], max_bytes: float = math.inf) -> None:
         new = {}
-        for loader, state in zip(self._loaders, states, strict=True):
-            data = zlib.compress(dump(state, "the state of the loader"), 1)
-            if len(data) <= max_bytes:
-                new[loader.dp_rank] = self._step, data, list(self._portion)
-        for its in map(load, gather(dump(new, "marks"), None)) if self._shares else [new]:
-            self.marks = self.marks | its
+        for stream, state in states.items():
+            plain = dump(_with_cursors(state, _unpickled), "the state of the loader")
+            if len(data := zlib.compress(plain, 1)) <= max_bytes:
+                new[stream] = self._step, data, list(self._portion)
+        for marks in map(load, gather(dump(new, "marks"), None)) if self._shares else [new]:
+            self.marks = self.marks | marks
 
     def seek(self, step: int, rewind: Callable[[], None]) -> None:
         """Continue after this step, from the restored marks.
 
         Args:
-            rewind: restores the small state, because a loader draws a seed.
+            rewind: restores the small state, because a loader may draw a seed.
         """
         self._step = step
-        if any(Portion(*its[2]) != self._portion for its in self.marks.values()):
-            self._mark([self._state_with_old_portion(its) for its in self._loaders])
-        self._iterators, marks = [self._read_again(its) for its in self._loaders], self.marks
+        if any(Portion(*mark[2]) != self._portion for mark in self.marks.values()):
+            self._mark({stream: self._state_with_old_portion(stream) for stream in self._loaders})
+        self._iterators = {
+            stream: self._read_again(stream, loader) for stream, loader in self._loaders.items()
+        }
+        marks = self.marks
         rewind()
         self.marks = marks
 
-    def _state_with_old_portion(self, loader: Any) -> Any:
+    def _state_with_old_portion(self, stream: int) -> Any:
         """Return the position that an earlier start has reached with other sizes of its batches."""
-        portion = Portion(*self.marks[loader.dp_rank][2])
-        old = self._build(
-            dp_world_size=loader.dp_world_size,
-            dp_rank=loader.dp_rank,
-            seq_len=portion.seq_len,
-            local_batch_size=portion.batch_size,
-            snapshot_every_n_steps=1,
-        )
-        self._read_again(old)
-        return StatefulDataLoader.state_dict(old)
+        old = self._make(stream, Portion(*self.marks[stream][2]))
+        try:
+            self._read_again(stream, old)
+            return old.state_dict()
+        finally:
+            old.close()
 
-    def _read_again(self, loader: Any) -> Iterator[Any]:
-        """Return an iterator that has read from the mark of this loader to the current step."""
-        marked_step, data, portion = self.marks[loader.dp_rank]
-        if state := load(zlib.decompress(data)):
-            StatefulDataLoader.load_state_dict(loader, state)
+    def _read_again(self, stream: int, loader: Any) -> Iterator[Any]:
+        """Return an iterator that has read from the mark of this stream to the current step."""
+        marked_step, data, portion = self.marks[stream]
+        loader.load_state_dict(_with_cursors(load(zlib.decompress(data)), pickle.dumps))
         iterator: Iterator[Any] = iter(loader)
         for _ in range((self._step - marked_step) * Portion(*portion).num_batches):
             next(iterator)
         return iterator
 
     def __iter__(self) -> Iterator[Any]:
-        iterators = self._iterators or [iter(its) for its in self._loaders]
+        iterators = self._iterators or {k: iter(loader) for k, loader in self._loaders.items()}
+        size, share = self._portion.num_batches, self._share
         while True:
-            if (
-                self._step % MARK_EVERY == 0
-                and self._step > self._first_step
-                and not self.has_buffer
-            ):
-                states = [StatefulDataLoader.state_dict(its) for its in self._loaders]
-                self._mark(states, MAX_MARK_BYTES)
+            is_due = self._step % MARK_EVERY == 0 and self._step > self._first_step
+            if is_due and not self.has_buffer:
+                self._mark(self._states(), MAX_MARK_BYTES)
             self._step += 1
-            for iterator in iterators:
-                batches = list(islice(iterator, self._portion.num_batches))
-                if len(batches) < self._portion.num_batches:
-                    return
-                is_padding = self._pads and iterator is iterators[-1]
-                for inputs, labels in batches:
-                    yield inputs, torch.full_like(labels, IGNORE_INDEX) if is_padding else labels
+            read = [batch for iterator in iterators.values() for batch in islice(iterator, size)]
+            if len(read) < size * len(iterators):
+                return
+            own = read[share.batches.start % size :][: len(share.batches)]
+            yield from own
+            yield from (_padding_like(read[0]) for _ in range(share.num_passes - len(own)))
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a checkpoint of torchtitan, as the first ranks would write it."""
-        return {key: value for its in self._loaders for key, value in its.state_dict().items()}
+        return {key: value for state in self._states().values() for key, value in state.items()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        for loader in self._loaders:
+        for loader in self._loaders.values():
             loader.load_state_dict(state)
+
+    def close(self) -> None:
+        """End the threads of the loaders."""
+        for loader in self._loaders.values():
+            loader.close()
 
 
 class OwnPosition(Fields):

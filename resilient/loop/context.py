@@ -51,6 +51,7 @@ class AgentConnection(Protocol):
     has_agent: bool
     pauses_after_commit: bool
     is_interruptible: bool
+    ends_at_abort: bool
 
     def send(self, message: wire.Message) -> None: ...
     def ask_for_stop_notice(self, *, always: bool) -> None: ...
@@ -67,7 +68,7 @@ class NoAgent:
     def __init__(self) -> None:
         self.page = Page.create("alone")
         self.may_persist = True
-        self.has_stop_notice = self.is_interruptible = False
+        self.has_stop_notice = self.is_interruptible = self.ends_at_abort = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
         self.has_agent = self.is_unfit = self.pauses_after_commit = False

@@ -14,6 +14,7 @@ from resilient.data.kept import is_standard, plain_sampler_of
 from resilient.data.loader import FrameworkLoader
 from resilient.errors import ConfigError
 from resilient.loop.sections import Section
+from resilient.notices import say_once
 from resilient.protocol.model import ResumeKind
 from resilient.state.settings import differences
 from resilient.stderr import say
@@ -25,14 +26,16 @@ if TYPE_CHECKING:
 def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool | None) -> None:
     """See `Job.adapt`."""
     call.steps.check()
-    if call.context.exact or call.generation_context.mesh is not None:
+    adapter = adapters.of_trainer(trainer)
+    takes_mesh = adapter.takes_mesh and call.context.has_own_mesh
+    if call.context.exact or (call.generation_context.mesh is not None and not takes_mesh):
         what = "mesh=" if call.context.has_own_mesh else "parallel="
         what = "exact=True" if call.context.exact else what
         raise ConfigError(f"job.adapt() does not support {what}")
     call.steps.sections.are_repeated = True
     if call.loop_changes is not None:
         call.loop_changes.leave_out(trainer)
-    adapters.of_trainer(trainer).adapt(FrameworkLoop(call, objects, rebuild), trainer)
+    adapter.adapt(FrameworkLoop(call, objects, rebuild), trainer)
 
 
 class FrameworkLoop:
@@ -51,6 +54,7 @@ class FrameworkLoop:
         self.is_start = call.generation_context.resume_point.is_start
         self.is_repeated = call.is_repeated
         self.resizing_option = call.context.resizing_option
+        self.has_mesh = call.context.has_own_mesh
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property
@@ -131,6 +135,13 @@ class FrameworkLoop:
     def leave_out(self, *objects: Any) -> None:
         if self._call.loop_changes is not None:
             self._call.loop_changes.leave_out(*objects)
+
+    def end_at_abort(self, back_end: str) -> None:
+        self._call.context.client.ends_at_abort = True
+        say_once(
+            f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
+            "processes at once, and the job may return to its newest memory checkpoint"
+        )
 
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)

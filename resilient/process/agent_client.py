@@ -33,6 +33,7 @@ from resilient.devices import nccl
 from resilient.errors import Interrupted
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
+from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.protocol.page import Page
 from resilient.stderr import say
 from resilient.torch_private import flight_recorder, gloo, waits
@@ -91,6 +92,8 @@ class AgentClient:
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
+        ends_at_abort: the device may wait for other ranks in a way that no abort ends. So an abort
+            ends this process, which the agent then counts as a victim.
         is_connecting: the training thread is connecting to the store of the generation.
     """
 
@@ -122,7 +125,7 @@ class AgentClient:
         self._defers_exits = False
         self.is_unfit, self.paused_generation = False, -1
         self.has_agent, self.pauses_after_commit = True, False
-        self.is_interruptible = False
+        self.is_interruptible = self.ends_at_abort = False
         self.is_connecting = False
         self._takes_interrupts = self._has_fork_hooks = False
         self._aborted = -1  # the newest generation that the agent has aborted
@@ -459,6 +462,7 @@ class AgentClient:
             say(f"{error}; this worker ends")
             os._exit(_AGENT_LOST_EXIT_CODE)
         if isinstance(message, wire.Abort):
+            self._end_if_stuck(message.generation)
             self.abort(message.generation)
             return
         if isinstance(message, wire.Pause):
@@ -480,6 +484,17 @@ class AgentClient:
                 threading.Thread(target=self._find_collective, daemon=True).start()
             return
         self._take_with_attachment(message, fds[0] if fds else None)
+
+    def _end_if_stuck(self, generation: int) -> None:
+        """End this process if an abort of this generation might not free its device.
+
+        In a pause, all ranks stop at the same place, so no device waits.
+        """
+        with self._lock:
+            is_inside = self._inside is not None and self._inside <= generation
+            is_leaving = self._aborting or self.paused_generation == self._inside
+            if self.ends_at_abort and is_inside and not is_leaving:
+                os._exit(DEVICE_LOST_EXIT_CODE)
 
     def _take_with_attachment(
         self, message: Order | wire.NextNode | wire.LendRecords, fd: int | None

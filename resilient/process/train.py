@@ -929,6 +929,7 @@ class _Worker:
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
         self._name_loop_changes()
+        self._error = None  # its traceback may keep the objects of the last call
         self._renew_if_needed(start, predecessor)
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
         self._take_order(start)
@@ -1020,7 +1021,12 @@ class _Worker:
             return True
         if is_profiling() and not self._was_profiling:  # the trace would grow for ever
             return True
-        return preamble.is_stale(start) or (start.in_new_process and self._has_entered)
+        if preamble.is_stale(start) or (start.in_new_process and self._has_entered):
+            return True
+        if self._has_called and (reason := adapters.why_unfit()):
+            say(f"rank {start.rank} needs a new process, because {reason}")
+            return True
+        return False
 
     def _set_back(self, start: wire.Start) -> bool:
         """Undo what the last call has changed, and return whether all of it could be undone."""

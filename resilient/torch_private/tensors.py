@@ -53,18 +53,40 @@ def is_dtensor(value: Any) -> bool:
     return hasattr(value, "_local_tensor")
 
 
+_inner_names: dict[type, str] = {}
+
+
+def look_into(kind: type, name: str) -> None:
+    """Let the job protect the DTensors whose local parts are wrappers of this class.
+
+    Args:
+        name: the attribute with a plain tensor of the same shape and dtype. This tensor must be the
+            whole state of the wrapper.
+    """
+    _inner_names[kind] = name
+
+
+def _inner_tensor(tensor: Any) -> Any:
+    for kind, name in _inner_names.items():
+        if isinstance(tensor, kind):
+            return getattr(tensor, name)
+    return tensor
+
+
 def local_tensor(tensor: Any) -> Any:
     """Return the part of a DTensor on this rank, and any other tensor as it is.
 
     Unlike `DTensor.to_local()`, this works after the process groups of the mesh are gone, and it
-    returns the same object each time.
+    returns the same object each time. It also removes the wrappers of `look_into`.
     """
-    return getattr(tensor, "_local_tensor", tensor)
+    local = getattr(tensor, "_local_tensor", tensor)
+    return _inner_tensor(local) if _inner_names else local
 
 
 def local_tensors(tensors: Collection[Any]) -> list[Any]:
     """Return the `local_tensor` of each tensor, without a loop in Python."""
-    return list(map(getattr, tensors, repeat("_local_tensor"), tensors))
+    found = map(getattr, tensors, repeat("_local_tensor"), tensors)
+    return list(map(_inner_tensor, found) if _inner_names else found)
 
 
 def with_local_tensor(like: Any, local: Tensor) -> Any:

@@ -22,7 +22,7 @@ def test_an_adapter_that_cannot_be_loaded_refuses_only_the_jobs_of_its_framework
         registry.declare({"value": 1})
 
 
-@pytest.mark.parametrize(("name", "version"), [("torchtitan", "0.2.9"), ("deepspeed", "0.17.6")])
+@pytest.mark.parametrize(("name", "version"), [("torchtitan", "0.3.0"), ("deepspeed", "0.17.6")])
 def test_an_old_release_is_refused(monkeypatch, name, version):
     monkeypatch.setitem(sys.modules, name, SimpleNamespace(__version__=version))
     with pytest.raises(ConfigError, match=f"{version} is not supported: install '{name}>="):

@@ -115,8 +115,6 @@ class _TorchFinder:
             ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
         if name in _KERNELS_OF_MEGATRON:
             return ModuleSpec(name, _MissingKernels())
-        if name == "torchtitan.distributed.minimal_async_ep.kernels":
-            return ModuleSpec(name, _MissingKernels())
         spec = PathFinder.find_spec(name, path) if name == "torch" else None
         if spec is not None:
             execute = spec.loader.exec_module

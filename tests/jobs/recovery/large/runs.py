@@ -64,7 +64,8 @@ class Case:
         return Launch(launcher, *options.split(), **keywords, **self._place).wait(LIMIT_S)
 
     def lose_node(self, launcher: Launcher, etcd, options: str, step: int, more: str = "") -> Run:
-        """Run on two nodes. Kill the one that leads before this step, and start another one."""
+        """Run on two nodes. Kill the one that leads before this step, and start another one
+        unless the options allow fewer nodes."""
         out, size = launcher.base / "out", self._place["num_ranks"]
         keywords = {"script": self._script, "options": ("--nnodes=2", *options.split())}
         nodes = Nodes(
@@ -84,7 +85,8 @@ class Case:
         )
         nodes.kill(first)
         (out / LINK).unlink()
-        nodes.start()
+        if "--nnodes" not in options:
+            nodes.start()
         wait_until(lambda: not nodes.alive, "the job ends", nodes.seen, LIMIT_S)
         return Run.of_agents(nodes.agents, out)
 

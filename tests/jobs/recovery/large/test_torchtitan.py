@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import shutil
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
@@ -10,45 +12,73 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, SIGKILL_STATUS
 from resilient.state.copies.checkpoint_files import steps_in
 from tests.gpu import IS_EMULATED
-from tests.jobs.recovery.large.runs import FAULTS, MARKS, Case, first_steps, nightly, notes_in
+from tests.jobs.recovery.harness import Run
+from tests.jobs.recovery.large.runs import (
+    FAULTS,
+    LIMIT_S,
+    MARKS,
+    Case,
+    first_steps,
+    nightly,
+    notes_in,
+)
+from tests.jobs.recovery.nodes import Nodes
+from tests.support.step_gate import LINK
+from tests.support.waiting import wait_until
 
 pytestmark = MARKS
 titan = partial(Case, "titan_script.py")
-SAVES = "--checkpoint.enable --checkpoint.interval=3"
-FSDP = f"{SAVES} --validator.enable --validator.freq=3"
+FSDP = "--saves --validates"
 LAYOUTS = {
-    "hsdp": ("--parallelism.data_parallel_replicate_degree=2", 4),
-    "tensor-pipeline": (
-        "--parallelism.tensor_parallel_degree=2 --parallelism.pipeline_parallel_degree=2",
+    "hsdp": ("--replicate=2", 4),
+    "tensor-pipeline": ("--tensor=2 --pipeline=2", 4),
+    "experts": ("--experts --expert=2", 2),
+    "context-quantized": ("--context=2 --quantizes --averages", 2),
+}
+REPLICATED = {
+    "experts": (
+        "--experts --expert=2 --replicate=3 --shard=2",
+        6,
         4,
     ),
-    "experts": ("--experts --parallelism.expert_parallel_degree=2", 2),
+    "pipeline": ("--pipeline=2 --replicate=2 --shard=1", 4, 2),
 }
+"""The arguments, and the numbers of ranks before and after a fault."""
+LOSS = "loss_metrics/global_avg_loss"
 
 
-def logged_losses(out: Path) -> dict[int, float]:
+def num_processes(run) -> list[int]:
+    """Return for each rank how many processes have made a step."""
+    files = (path.read_text() for path in run.out.glob("notes-*"))
+    ranks = Counter(json.loads(text.partition("\n")[0])[0].partition(":")[0] for text in files)
+    return [ranks[rank] for rank in sorted(ranks)]
+
+
+def logged_losses(out: Path, tag: str = LOSS) -> dict[int, float]:
     (folder,) = (out / "tb").iterdir()
     events = EventAccumulator(str(folder), purge_orphaned_data=False).Reload()
-    return {its.step: its.value for its in events.Scalars("loss_metrics/global_avg_loss")}
+    return {its.step: its.value for its in events.Scalars(tag)}
 
 
-def assert_same_log(run, expected: dict[int, float], tolerance: float) -> None:
+def assert_same_log(run, expected: dict[int, float], tolerance: float, tag: str = LOSS) -> None:
     """torchtitan logs a step after its commit. So a fault in between costs this one entry."""
     at_faults = {step: expected[step] for step in first_steps(run) if step}
-    assert at_faults | logged_losses(run.out) == pytest.approx(expected, rel=tolerance, abs=0)
+    assert at_faults | logged_losses(run.out, tag) == pytest.approx(expected, rel=tolerance, abs=0)
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        FSDP,
+        f"{FSDP} --graphs --averages --stream=plain",
+        nightly("--saves checkpointer.async_mode=async training.mixed_precision_param=bfloat16"),
         nightly(
-            f"{SAVES} --checkpoint.async_mode=async --graphs --recompute --dataloader.num_workers=1"
+            "--saves --graphs --averages optim.enable_cuda_graph=True optim.ema.offload_to_cpu=True"
         ),
     ],
-    ids=["fsdp", "graphs"],
+    ids=["fsdp", "in-background", "offloaded"],
 )
 def test_faults_change_no_bit_and_the_log_continues(launcher, references, arguments):
     case = titan(arguments)
@@ -56,6 +86,62 @@ def test_faults_change_no_bit_and_the_log_continues(launcher, references, argume
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
     assert_same_log(run, logged_losses(case.plain(references)), 0)
     assert {its.parent.name for its in run.out.glob("checkpoint/*/.metadata")} >= {"step-9"}
+    assert "async" in arguments or num_processes(run) == [2, 2], run.text()
+
+
+@pytest.mark.parametrize("layout", ["", nightly("--tensor=2")], ids=["fsdp", "tensor"])
+def test_a_survivor_compiles_nothing_again(launcher, references, layout):
+    case = titan(f"--compiles --recompute {layout}")
+    run = case.run(launcher, "--memory-checkpoint-every=1 --inject=kill:rank=1,step=5")
+    case.assert_as_plain(references, run)
+    (own,), (usual,) = (out.glob("graphs-0-*") for out in (run.out, case.plain(references)))
+    assert own.read_text() == usual.read_text() != ""
+
+
+@pytest.mark.nightly
+def test_a_standby_node_trains_in_the_process_that_has_rehearsed(launcher, etcd, references):
+    arguments, out = "--compiles --recompute", launcher.base / "out"
+    options = "--nnodes=1:2", "--rehearse", "--spares=0", "--memory-checkpoint-every=1"
+    script = Path(__file__).with_name("titan_script.py")
+    nodes = Nodes(launcher, etcd.endpoint, out, *arguments.split(), script=script, options=options)
+
+    (out / LINK).symlink_to("5")
+    first, _ = nodes.start(), nodes.start()
+    wait_until(lambda: {"0:4", "1:4"} <= notes_in(out).keys(), "steps", nodes.seen, LIMIT_S)
+    nodes.start()
+    wait_until(lambda: len([*out.glob("graphs-*")]) == 3, "it compiles", nodes.seen, LIMIT_S)
+    nodes.kill(first)
+    (out / LINK).unlink()
+    wait_until(lambda: not nodes.alive, "the job ends", nodes.seen, LIMIT_S)
+    run = Run.of_agents(nodes.agents, out)
+    assert notes_in(out) == notes_in(titan(arguments).plain(references)), run.text()
+    assert len({path.name.split("-")[-1] for path in out.glob("graphs-*")}) == 3, run.text()
+    assert "a rehearsal has ended" not in run.stderr, run.text()
+
+
+@pytest.mark.nightly
+def test_only_a_rank_whose_memory_does_not_return_gets_a_new_process(launcher, references):
+    """The second fault leaves rank 0 with the old state and with a trainer that has none."""
+    faults = "--inject=raise:rank=0,step=4 --inject=raise:rank=0,step=4,at=restoring"
+    run = titan(FSDP).run(launcher, faults, "--leaks=1")
+    assert run.code == 0 and notes_in(run.out) == notes_in(titan(FSDP).plain(references))
+    assert "rank 1 needs a new process, because the old trainer has not" in run.stderr, run.text()
+    assert num_processes(run) == [1, 2] and first_steps(run) == [0, 4, 4], run.text()
+
+
+@pytest.mark.nightly
+def test_a_back_end_that_no_abort_reaches_gets_new_processes_at_once(
+    launcher, references, tmp_path
+):
+    case = titan("--experts --expert=2 --deaf")
+    options = f"--checkpoint-dir={tmp_path / 'disk'} --memory-checkpoint-every=2"
+    run = case.run(launcher, options, "--dies-deaf --stop-after=6")
+    case.assert_as_plain(references, run, second := case.run(launcher, options))
+    assert run.code == 75 and first_steps(second)[0] >= 7, run.text()
+    assert run.stderr.count("no abort ends the kernels of DeepEP") == 1, run.text()
+    statuses = [event["status"] for event in run.events("WorkerExited") if event["status"]]
+    assert statuses[:2] == [SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE], run.text()
+    assert run.generations == 2 and first_steps(run)[1] > 0, run.text()
 
 
 @pytest.mark.parametrize("num_ranks", [nightly(1), nightly(2)] if IS_EMULATED else [1, 2])
@@ -80,6 +166,10 @@ def test_each_layout_survives_a_kill_a_stop_and_a_lost_node(
     kill = "--inject=kill:rank=1,step=3" + " --memory-checkpoint-every=0" * (layout == "hsdp")
     first = case.run(launcher, f"{options} {kill}", "--stop-after=3")
     assert (first.code, first.generations) == (75, 2) and first_steps(first)[1] > 0, first.text()
+    assert num_processes(first).count(2) == 1, first.text()
+    if layout == "experts":  # the modules of the old trainer must not count for this mean
+        tag = "microbatch_wise_load_balance_loss/mean"
+        assert logged_losses(first.out, tag)[4] == logged_losses(case.plain(references), tag)[4]
     case.assert_as_plain(references, first, second := case.lose_node(launcher, etcd, options, 8))
     assert first_steps(second)[0] >= 4 and second.generations > 1
 
@@ -97,11 +187,11 @@ def test_a_start_takes_the_newer_one_of_both_checkpoints(launcher, references, t
     case, options = titan(FSDP), f"--checkpoint-dir={tmp_path / 'disk'}"
     assert case.run(launcher, options, "--stop-after=0").code == 75
     shutil.copytree(case.plain(references) / "checkpoint/step-6", tmp_path / "own/step-6")
-    run = case.run(launcher, options, f"--checkpoint.folder={tmp_path / 'own'}")
+    run = case.run(launcher, options, f"checkpointer.folder={tmp_path / 'own'}")
     assert run.code == 0 and "own checkpoint of step 6" in run.stderr, run.text()
     assert notes_in(run.out)["1:tensors"] == notes_in(case.plain(references))["1:tensors"]
     back = f"{options} --resume-from={min(steps_in(tmp_path / 'disk'))}"
-    run = case.run(launcher, back, f"--checkpoint.folder={tmp_path / 'own'} --stop-after=2")
+    run = case.run(launcher, back, f"checkpointer.folder={tmp_path / 'own'} --stop-after=2")
     assert run.code == 75 and len(list(tmp_path.glob("own/given-up/step-[69]-*"))) == 2, run.text()
 
 
@@ -109,21 +199,23 @@ def test_a_start_takes_the_newer_one_of_both_checkpoints(launcher, references, t
 def test_fsdp_continues_on_fewer_ranks_and_plain_torchtitan_from_its_checkpoint(
     launcher, references
 ):
-    case = titan(SAVES, 3)
+    """Each stream has three batches in a step, so the two ranks share one, and one of them pads."""
+    usual = "--saves training.num_tokens_per_train_step=288"
+    case = titan(usual, 3)
     run = case.run(launcher, "--replace=no --memory-checkpoint-every=1 --inject=kill:rank=1,step=5")
     assert (run.code, run.world_size) == (0, 2) and first_steps(run)[1] > 0, run.text()
     expected = logged_losses(case.plain(references))
     assert_same_log(run, expected, 1e-5)
-    again = titan(f"{SAVES} --checkpoint.folder={run.out}/checkpoint --checkpoint.load_step=6", 3)
+    again = titan(f"{usual} checkpointer.folder={run.out}/checkpoint checkpointer.load_step=6", 3)
     last = {step: expected[step] for step in (7, 8, 9)}
     assert logged_losses(again.plain(references)) == pytest.approx(last, rel=1e-5)
 
 
 @pytest.mark.nightly
 def test_fsdp_continues_on_fewer_ranks_after_a_stop(launcher, references, tmp_path):
-    case, options = titan(SAVES, 3), f"--checkpoint-dir={tmp_path / 'disk'} --min-world-size=2"
+    case, options = titan("--saves", 3), f"--checkpoint-dir={tmp_path / 'disk'} --min-world-size=2"
     assert case.run(launcher, options, "--stop-after=4").code == 75
-    run = titan(SAVES, 2).run(launcher, options)
+    run = titan("--saves", 2).run(launcher, options)
     step = first_steps(run)[0]
     assert run.code == 0 and 4 < step < 8, run.text()
     last = {its: logged_losses(case.plain(references))[its] for its in range(step + 1, 10)}
@@ -132,16 +224,16 @@ def test_fsdp_continues_on_fewer_ranks_after_a_stop(launcher, references, tmp_pa
 
 @pytest.mark.nightly
 def test_a_start_with_other_batches_continues_as_plain_torchtitan(launcher, references, tmp_path):
-    case, options = titan("--dataloader.num_workers=1"), f"--checkpoint-dir={tmp_path / 'disk'}"
-    saves = f"--checkpoint.enable --checkpoint.interval=1 --checkpoint.folder={tmp_path / 'own'}"
+    case, options = titan(""), f"--checkpoint-dir={tmp_path / 'disk'}"
+    saves = f"--saves checkpointer.interval=1 checkpointer.folder={tmp_path / 'own'}"
     assert case.run(launcher, options, "--stop-after=4").code == 75
     step = max(steps_in(tmp_path / "disk"))
-    titan(f"--dataloader.num_workers=1 {saves}").plain(references)
-    refused = case.run(launcher, options, f"{saves} --checkpoint.load_step=2")
+    titan(saves).plain(references)
+    refused = case.run(launcher, options, f"{saves} checkpointer.load_step=2")
     assert refused.code == 2 and "a new --checkpoint-dir" in refused.stderr, refused.text()
-    other = "--training.local_batch_size=1 --training.global_batch_size=6"
+    other = "training.num_tokens_per_train_step=192"
     run = case.run(launcher, f"{options} --inject=raise:step={step + 1}", other)
-    plain = titan(f"--dataloader.num_workers=1 {saves} {other} --checkpoint.load_step={step}")
+    plain = titan(f"{saves} {other} checkpointer.load_step={step}")
     plain.assert_as_plain(references, run)
 
 
@@ -149,23 +241,43 @@ def test_a_start_with_other_batches_continues_as_plain_torchtitan(launcher, refe
 def test_a_kill_costs_no_shuffled_sample_and_no_step_that_torchtitan_has_saved(
     launcher, references
 ):
-    case = titan(f"{SAVES} --shuffle")
+    case = titan("--saves --stream=buffer")
     run = case.run(launcher, "--memory-checkpoint-every=100 --inject=kill:rank=1,step=8")
     case.assert_as_plain(references, run)
     assert first_steps(run) == [0, 6], run.text()
 
 
 @pytest.mark.nightly
-def test_a_nan_is_undone_and_data_workers_keep_their_position(launcher, references):
-    """The mark of step 8 comes from a worker that has loaded the mark of step 4."""
+def test_a_nan_is_undone_and_a_stream_keeps_its_position(launcher, references):
+    """The mark of step 8 comes from a loader that has loaded the mark of step 4."""
     faults = "--inject=kill:rank=0,step=5 --inject=nan-gradient:rank=1,step=6 --inject=raise:step=9"
-    case = titan("--dataloader.num_workers=1 --training.steps=11")
+    case = titan("--stream=plain training.steps=11")
     run = case.run(launcher, f"--arena=yes --memory-checkpoint-every=1 {faults}")
     case.assert_as_plain(references, run)
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("kind", ["tensor", "context"])
-def test_another_layout_is_refused_on_fewer_ranks(launcher, kind):
-    run = titan(f"--parallelism.{kind}_parallel_degree=2").run(launcher, "--min-world-size=1")
+@pytest.mark.parametrize("layout", REPLICATED)
+def test_hsdp_goes_on_without_a_replica(launcher, references, layout):
+    """The replicas have the state, so the job needs no copy, and repeats no step."""
+    arguments, num_ranks, num_left = REPLICATED[layout]
+    case = titan(f"--averages {arguments}", num_ranks)
+    run = case.run(launcher, "--replace=no --memory-checkpoint-every=0 --inject=kill:rank=1,step=5")
+    assert (run.code, run.world_size, first_steps(run)) == (0, num_left, [0, 5]), run.text()
+    assert len(list(run.out.glob("notes-*"))) == num_ranks, run.text()
+    for tag in LOSS, "grad_norm":
+        assert_same_log(run, logged_losses(case.plain(references), tag), 1e-4, tag)
+
+
+@pytest.mark.nightly
+def test_hsdp_goes_on_without_the_replica_of_a_lost_node(launcher, etcd, references):
+    case = titan("--experts --tensor=2 --expert=2 --replicate=2 --shard=1", 4)
+    run = case.lose_node(launcher, etcd, "--nnodes=1:2 --memory-checkpoint-every=0", 5)
+    assert (run.code, run.world_size, first_steps(run)[-1]) == (0, 2, 5), run.text()
+    assert_same_log(run, logged_losses(case.plain(references)), 1e-4)
+
+
+@pytest.mark.nightly
+def test_a_loss_that_depends_on_the_passes_is_refused_on_fewer_ranks(launcher):
+    run = titan("--experts --balances-batches").run(launcher, "--min-world-size=1")
     assert run.code == 2 and "remove --min-world-size" in run.stderr, run.text()
