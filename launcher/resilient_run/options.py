@@ -374,7 +374,7 @@ TABLE = {
            "CPU do. On GPUs, this has not run on real hardware yet.", default="auto"),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
            "global variable outlives a call of the train function. The state still comes from "
-           "memory. With DeepSpeed, this is always so."),
+           "memory. With DeepSpeed and Megatron, this is always so."),
     Option("--rehearse", NODE, "Let spares and the workers of standby nodes run the train function "
            "for one step that is thrown away, so that a replacement need not compile the model."),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "

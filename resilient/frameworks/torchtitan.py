@@ -194,6 +194,10 @@ class _Remains:
         tensors = (local_tensor(tensor) for tensor in state)
         self._state.update(t.untyped_storage() for t in tensors if t.device == self._device)
 
+    def forget_state(self) -> None:
+        """Count the state of the earlier trainers as a leak from now on, because it is restored."""
+        self._state.clear()
+
     def find(self) -> str:
         """Return what would harm a further trainer, or ""."""
         if self.saving is not None and not self.saving.done():
@@ -437,6 +441,7 @@ class TitanTraining:
         streams.begin(first_step)
         loop.show_total(engine.config.training.steps)
         loop.protect(self._objects(streams))
+        self._remains.forget_state()
         if loop.step > first_step:
             engine.num_completed_steps = loop.step
             self._check_load_step(wanted)
@@ -550,6 +555,9 @@ class TitanTraining:
         saver = getattr(engine, "checkpointer", None)
         if saver is not None:
             self._remains.saving, saver.save_future = saver.save_future, None
+            if getattr(saver, "purge_thread", None):  # it may delete an old checkpoint for minutes
+                saver.purge_queue.put(None)
+                saver.purge_thread = None
         if hasattr(engine, "optim"):
             self._release_state(self._engine)
         for part in self._streams, engine, getattr(self._trainer, "metrics_processor", None):
@@ -620,10 +628,18 @@ def _check_config(config: Any, resizing_option: str) -> None:
     }
     for reason in filter(risks.get, risks):
         raise _cannot_recover(reason)
-    if resizing_option and any(config.model.traverse(BatchWiseLoadBalanceLoss.Config)):
+    obstacles = {
+        "BatchWiseLoadBalanceLoss, which depends on the order of the passes": any(
+            config.model.traverse(BatchWiseLoadBalanceLoss.Config)
+        ),
+        "ema.offload_to_cpu, whose averages do not say how they are divided": getattr(
+            config.optim.ema, "offload_to_cpu", False
+        ),
+    }
+    for reason in filter(obstacles.get, obstacles) if resizing_option else ():
         raise ConfigError(
-            "torchtitan cannot change its number of ranks with BatchWiseLoadBalanceLoss, which "
-            f"depends on the order of the passes: remove {resizing_option}, and add standby nodes"
+            f"torchtitan cannot change its number of ranks with {reason}: remove "
+            f"{resizing_option}, and add standby nodes"
         )
     untested = {
         "the kernels of MXFP8 or NVFP4": has_quantization(config.model),

@@ -21,6 +21,7 @@ import torch
 from datasets import IterableDataset
 from torchtitan.components.data.types import TokenizedTrainingMicrobatch
 from torchtitan.components.loss import IGNORE_INDEX
+from torchtitan.trainer import logger
 
 from resilient.adapter import ConfigError, Fields, Protectable, around, dump, gather, load, patch
 
@@ -29,6 +30,9 @@ MARK_EVERY = 20
 
 MAX_MARK_BYTES = 256 << 10
 """Within a very long document, the older mark stays. Each commit sends it to the next node."""
+
+MAX_MARK_AGE = 10 * MARK_EVERY
+"""One line names a mark that has stayed for so many steps."""
 
 
 class Portion(NamedTuple):
@@ -137,6 +141,7 @@ class Streams:
         self.has_buffer = bool(shuffled)
         self._iterators: dict[int, Iterator[Any]] = {}
         self._step = self._first_step = 0
+        self._has_warned = False
 
     def _make(self, stream: int, portion: Portion) -> Any:
         return self._build(
@@ -159,6 +164,13 @@ class Streams:
             plain = dump(_with_cursors(state, _unpickled), "the state of the loader")
             if len(data := zlib.compress(plain, 1)) <= max_bytes:
                 new[stream] = self._step, data, list(self._portion)
+            elif self._step - self.marks[stream][0] >= MAX_MARK_AGE and not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    f"resilient: the state of a loader is above {MAX_MARK_BYTES >> 10} KiB, so a "
+                    f"recovery reads its data again from step {self.marks[stream][0]} on. Give "
+                    "the loader smaller buffers"
+                )
         for marks in map(load, gather(dump(new, "marks"), None)) if self._shares else [new]:
             self.marks = self.marks | marks
 

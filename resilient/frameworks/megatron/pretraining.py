@@ -11,6 +11,7 @@ step. An evaluation and a checkpoint are sections after that. So a restored step
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -103,15 +104,18 @@ class _Progress(Fields):
         evaluated_step: the newest step whose evaluation has ended.
         samples_before: the consumed samples before the newest step, which have chosen its batch
             size.
+        restored_ckpt_step: the value of --ckpt-step with which the restored state was made.
     """
 
-    def __init__(self, state: Any) -> None:
-        self._state = state
+    def __init__(self, state: Any, ckpt_step: int | None) -> None:
+        self._state, self._ckpt_step = state, ckpt_step
+        self.restored_ckpt_step = ckpt_step
         self.evaluated_step: int = state.iteration
         self.samples_before: int = state.consumed_train_samples
 
     def read(self) -> dict[str, Any]:
         own = {"evaluated_step": self.evaluated_step, "samples_before": self.samples_before}
+        own |= {"restored_ckpt_step": self._ckpt_step or 0}
         return own | {name: getattr(self._state, name) for name in _COUNTERS}
 
     def write(self, values: dict[str, Any]) -> None:
@@ -150,7 +154,7 @@ class Pretraining:
         chunks, optimizer, scheduler = built = below(*args, **kwargs)
         if not self._has_loaded:  # there is no --load
             self._load(*built, restore_training_state=True)
-        self._progress = _Progress(state)
+        self._progress = _Progress(state, wanted := self._config.checkpoint.ckpt_step)
         # pretrain_gpt.py has names for these, but its user cannot protect them.
         loop.leave_out(parallel_state, global_vars.get_timers(), training.stimer, state)
         options = global_vars.get_args()
@@ -158,6 +162,12 @@ class Pretraining:
         objects = state_of(_named(chunks), "optimizer", optimizer)
         self._shard = objects["optimizer"]
         loop.protect(objects | {"scheduler": Schedule(scheduler), "progress": self._progress})
+        # With the same option as before, the job continues, so that a scheduler can requeue it.
+        if wanted and wanted not in (loop.step, self._progress.restored_ckpt_step):
+            raise ConfigError(
+                f"Megatron should load step {wanted}, but --checkpoint-dir has step {loop.step}: "
+                "to go back, give resilient-run a new --checkpoint-dir"
+            )
         if self._is_restored:
             # This would count an evaluation that the restored step still lacks.
             patch(training, "backfill_consumed_samples_from_iteration", lambda _: lambda: None)
@@ -175,13 +185,13 @@ class Pretraining:
         """Replaces `load_checkpoint`. It loads only if the job has no newer state."""
         loop, state, options = self._loop, self._state, self._config.checkpoint
         self._has_loaded = self._is_restored = True
-        saved = _newest_step(options.save)
-        is_new = loop.choose_once("megatron_saved", lambda _: saved) not in (saved, None)
+        saved, _ = tracker = _read_tracker(options.save)
+        is_new = loop.choose_once("megatron_saved", lambda _: tracker) not in (tracker, None)
         is_whole = options.save_optim and options.save_rng
         if is_new and is_whole:  # --load, --finetune and --ckpt-step were meant for the start
             newest, kwargs = saved, kwargs | _WHOLE_STATE | {"load_dir": options.save}
         else:
-            newest = -1 if options.finetune else options.ckpt_step or _newest_step(options.load)
+            newest = -1 if options.finetune else options.ckpt_step or _read_tracker(options.load)[0]
 
         def load() -> int:
             self._is_restored = False
@@ -327,16 +337,21 @@ class Pretraining:
             section.leave()
 
 
-def _newest_step(directory: str | None) -> int:
-    """Return the step of the newest complete checkpoint in a directory, or -1. Collective."""
-    found = torch.tensor(-1, device="cuda")
+def _read_tracker(directory: str | None) -> list[int]:
+    """Return the step of the newest complete checkpoint in a directory, and the time at which it
+    was completed. Collective. Each number is -1 if it is not known.
+
+    A job may write a step that the directory has had before, and only the time shows this.
+    """
+    found = torch.tensor([-1, -1], device="cuda")
     if directory is not None and dist.get_rank() == 0:
         tracker = checkpointing.get_checkpoint_tracker_filename(directory)
         # The file is empty after a fault in its write, and has a word for converted weights.
         with suppress(FileNotFoundError, ValueError), checkpointing.maybe_msc.open(tracker) as file:
-            found.fill_(int(file.read()))
+            found[0] = int(file.read())
+            found[1] = os.stat(tracker).st_mtime_ns  # an object storage has no such file
     dist.broadcast(found, 0)
-    return int(found)
+    return found.tolist()
 
 
 def _check_config(config: Any, args: Any) -> None:

@@ -1,6 +1,7 @@
 """A later node gets the complete entries of the compilers, and nothing else, from trusted nodes."""
 
 import asyncio
+import json
 import os
 import threading
 from collections import Counter
@@ -19,7 +20,13 @@ GRAPH, KERNEL = f"inductor/fxgraph/cc/{HASH}/{HASH}", f"triton/{HASH.upper()}/ad
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
-    for name in "FIRST_PAUSE_S", "LONGEST_PAUSE_S", "RETRY_S", "LISTING_LASTS_S":
+    for name in (
+        "FIRST_PAUSE_S",
+        "LONGEST_PAUSE_S",
+        "RETRY_S",
+        "LISTING_LASTS_S",
+        "LISTING_LASTS_SCANS",
+    ):
         monkeypatch.setattr(sharing, name, 0.001)
     monkeypatch.setattr(sharing, "BYTES_PER_S", float("inf"))
     monkeypatch.setattr(files, "MIN_FREE_BYTES", 0)
@@ -94,6 +101,17 @@ def test_only_complete_entries_travel_and_none_is_replaced(tmp_path, monkeypatch
     asyncio.run(job.enter("late", "first"))
     assert job.names("late") == {GRAPH, *built}
     assert (tmp_path / "late" / GRAPH).read_text() == f"{GRAPH} of late"
+
+
+def test_an_index_of_triton_arrives_only_after_the_files_that_it_lists(tmp_path):
+    job, whole, half = Job(tmp_path), f"triton/{HASH.upper()}", f"triton/{HASH}"
+    job.add("first", [KERNEL]), job.add("late")
+    for folder in whole, half:
+        job.write("first", name := f"{folder}/__grp__add.json")
+        (tmp_path / "first" / name).write_text(json.dumps({"child_paths": {"add.cubin": ""}}))
+        os.utime(tmp_path / "first" / name, (2, 2))
+    asyncio.run(job.enter("late", "first"))
+    assert job.names("late") == {KERNEL, f"{whole}/__grp__add.json"}
 
 
 def test_nothing_travels_at_the_start_or_on_a_shared_file_system(tmp_path):

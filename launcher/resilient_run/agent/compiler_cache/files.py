@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import getpass
 import hashlib
+import json
 import os
 import platform
 import re
@@ -44,6 +45,11 @@ locks and temporary files stay on their node."""
 
 def is_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
+
+
+def is_index(name: str) -> bool:
+    """Return whether a file lists the other files of a kernel of Triton."""
+    return name.rpartition("/")[2].startswith("__grp__")
 
 
 @functools.cache
@@ -94,6 +100,14 @@ class CacheFiles:
 
     def has(self, name: str) -> bool:
         return os.path.lexists(self._path_of(name))
+
+    def has_listed(self, name: str, index: bytes) -> bool:
+        """Return whether this node has all files of an index. Some releases of Triton fail if they
+        find an index without them."""
+        folder = name.rpartition("/")[0]
+        with suppress(ValueError, LookupError, TypeError):
+            return all(self.has(f"{folder}/{file}") for file in json.loads(index)["child_paths"])
+        return False
 
     def add(self, name: str, content: bytes) -> None:
         """Add a file, so that a compiler sees either all of it or nothing.

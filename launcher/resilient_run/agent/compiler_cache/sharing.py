@@ -42,7 +42,8 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 2.0, 120.0
 """The pause between two rounds. It doubles after each round that has brought nothing."""
 RETRY_S, NUM_ATTEMPTS = 0.1, 7
 """The wait for a busy node doubles with each attempt."""
-LISTING_LASTS_S = 2.0
+LISTING_LASTS_S, LISTING_LASTS_SCANS = 2.0, 100
+"""A listing serves for so long, and for so many times the time that its scan has taken."""
 
 _SIGNATURE_BYTES = 32
 _T = TypeVar("_T")
@@ -78,7 +79,7 @@ class CacheSharing:
         self._digests: dict[str, str] = {}  # the listings of which this node has all files
         self._num_files = self._num_bytes = 0  # that it has taken
         self._work: Future[bytes] | None = None  # the newest answer
-        self._rests_until_s = self._listed_s = -math.inf
+        self._rests_until_s = self._listed_until_s = -math.inf
         self._listing, self._names_by_tag = _CacheListing(""), dict[str, str]()
 
     def follow(self, plan: Plan) -> None:
@@ -132,12 +133,15 @@ class CacheSharing:
         question = f"names {files.machine_kind()} {self._digests.get(known, '')}"
         if (listing := await self._ask(source, question, _CacheListing)) is None:
             return
+        is_complete = True
         for batch in await _call(lambda: list(self._batches(own, listing))):
             question = f"files {files.machine_kind()} {','.join(map(_tag_of, batch))}"
             if (sent := await self._ask(source, question, dict[str, bytes])) is None:
                 return
-            await _call(self._add, own, {name: sent[name] for name in batch if name in sent})
-        self._digests[known] = listing.digest
+            contents = {name: sent[name] for name in batch if name in sent}
+            is_complete &= await _call(self._add, own, contents)
+        if is_complete:
+            self._digests[known] = listing.digest
 
     async def _ask(self, source: str, topic: str, kind: type[_T]) -> _T | None:
         """Return an answer, or None. It is signed, because a connection can be taken over after
@@ -190,11 +194,14 @@ class CacheSharing:
         return self._sign(topic, data) + data
 
     def _list(self, own: files.CacheFiles) -> _CacheListing:
-        if time.monotonic() > self._listed_s + LISTING_LASTS_S:
+        if (began_s := time.monotonic()) > self._listed_until_s:
             sizes = own.newest()
             self._listing = _CacheListing(_tag_of(" ".join(sizes)), sizes)
             self._names_by_tag = {_tag_of(name): name for name in sizes}
-            self._listed_s = time.monotonic()
+            now_s = time.monotonic()
+            self._listed_until_s = now_s + max(
+                LISTING_LASTS_S, LISTING_LASTS_SCANS * (now_s - began_s)
+            )
         return self._listing
 
     def _read(self, own: files.CacheFiles, tags: list[str]) -> Iterator[tuple[str, bytes]]:
@@ -217,7 +224,7 @@ class CacheSharing:
     def _batches(self, own: files.CacheFiles, listing: _CacheListing) -> Iterator[list[str]]:
         """Yield the names that this node lacks. On a shared file system, there are none."""
         batch, num_bytes = list[str](), 0
-        for name, size in listing.sizes.items():
+        for name, size in sorted(listing.sizes.items(), key=lambda pair: files.is_index(pair[0])):
             if files.is_name(name) and not own.has(name):
                 batch.append(name)
                 num_bytes += size
@@ -227,13 +234,19 @@ class CacheSharing:
         if batch:
             yield batch
 
-    def _add(self, own: files.CacheFiles, contents: dict[str, bytes]) -> None:
+    def _add(self, own: files.CacheFiles, contents: dict[str, bytes]) -> bool:
+        """Add files, and return False if an index must wait for a later round."""
+        is_complete = True
         for name, content in contents.items():
+            if files.is_index(name) and not own.has_listed(name, content):
+                is_complete = False
+                continue
             num_bytes = self._num_bytes + len(content)
             if num_bytes > files.MAX_BYTES or self._num_files == files.MAX_FILES:
                 raise OSError(f"it has reached its limit with {self._num_files} files")
             own.add(name, content)
             self._num_files, self._num_bytes = self._num_files + 1, num_bytes
+        return is_complete
 
 
 def _tag_of(text: str) -> str:

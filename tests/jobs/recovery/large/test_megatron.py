@@ -128,6 +128,8 @@ def test_a_start_continues_a_stop_and_takes_the_newer_checkpoint(launcher, refer
     run = case.run(launcher, options, f"--load={own} --ckpt-step=9")
     assert run.code == 0 and "own checkpoint of step 9" in run.stderr, run.text()
     assert notes_in(run.out)["1:tensors"] == notes_in(case.plain(references))["1:tensors"]
+    refused = case.run(launcher, options, f"--load={own} --ckpt-step=6")
+    assert refused.code == 2 and "a new --checkpoint-dir" in refused.stderr, refused.text()
     back = case.run(launcher, f"{options} --resume-from={oldest}", f"--save={own} --load={own}")
     assert back.code == 0 and saves_in(back.out)[0] == oldest, back.text()
     assert saves_in(back.out)[-3:] == [6, 9, 10], back.text()

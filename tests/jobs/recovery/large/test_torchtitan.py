@@ -278,6 +278,9 @@ def test_hsdp_goes_on_without_the_replica_of_a_lost_node(launcher, etcd, referen
 
 
 @pytest.mark.nightly
-def test_a_loss_that_depends_on_the_passes_is_refused_on_fewer_ranks(launcher):
-    run = titan("--experts --balances-batches").run(launcher, "--min-world-size=1")
+@pytest.mark.parametrize(
+    "arguments", ["--experts --balances-batches", "--averages optim.ema.offload_to_cpu=True"]
+)
+def test_what_cannot_follow_to_fewer_ranks_is_refused(launcher, arguments):
+    run = titan(arguments).run(launcher, "--min-world-size=1")
     assert run.code == 2 and "remove --min-world-size" in run.stderr, run.text()
