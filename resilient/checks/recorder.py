@@ -130,7 +130,7 @@ class Recorder:
         keeps_loader = any(isinstance(value, KeptLoader) for value in self._objects.values())
         features = {
             "exact=True": is_exact,
-            "parallel=": has_mesh,
+            "parallel= or mesh=": has_mesh,
             "iterable data": any(is_stream(its.dataset) for its in loaders),
             "num_replicas=": any(its.first_world_size != world_size for its in loaders),
         }

@@ -45,6 +45,7 @@ from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.monitors import Monitors
 from resilient.loop.result import Result
 from resilient.loop.steps import Steps
+from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
@@ -345,6 +346,7 @@ class TrainCall:
         self._name_back_end()
         objects = self._with_own_objects(adapters.declare(objects))
         self._check_loaders_resize()
+        self._check_mesh_shrinks()
         self._end_set_up(objects)
         self._needs_first_weights = self.fills.needs_watched(_tensors_of(objects.values()))
         mesh = self._find_mesh(objects)
@@ -529,6 +531,16 @@ class TrainCall:
         for hooks in self._batch_hooks:
             if hooks.protected and (why := hooks.loader.why_fixed()):
                 hooks.keep_size(f"{hooks.name} {why}")
+
+    def _check_mesh_shrinks(self) -> None:
+        """Let the job keep its size if `--replace no` would end it at the first death."""
+        context, place = self.context, self.generation_context
+        listed = context.parallel.listed if context.parallel else ()
+        if not listed or place.generation or context.resizing_option != "--replace no":
+            return
+        if not any(series.largest(place.world_size - 1) for series in listed):
+            why = f"the script has no mesh for fewer than {place.world_size} ranks"
+            context.client.send(ev.SizeFixed(wire.SELF, place.generation, why))
 
     def _compare_data(self) -> None:
         """Say at a start if the ranks have given a protected loader different data. Collective."""

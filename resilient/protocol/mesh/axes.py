@@ -122,8 +122,10 @@ def list_meshes(
     Raises:
         ConfigError: the function has failed, has returned no valid mesh, or allows none.
     """
-    if not callable(function) or not isinstance(data_axes, (tuple, list)):
-        raise ConfigError(f"mesh= needs a function and a tuple of data axes, as in {_EXAMPLE}")
+    if not callable(function):
+        raise ConfigError(f"mesh={function!r} must be a function, as in {_EXAMPLE}")
+    if not isinstance(data_axes, (tuple, list)):
+        raise ConfigError(f"data_axes={data_axes!r} must be a tuple of names, as in {_EXAMPLE}")
     results = (_axes_for(function, tuple(data_axes), n) for n in range(1, max_ranks + 1))
     meshes = [axes for axes in results if axes is not None]
     pairs = {pair for axes in meshes for pair in axes.by_name.items()}
@@ -168,11 +170,13 @@ def _axes_for(function: MeshFunction, data_axes: tuple[str, ...], num_ranks: int
     )
     if not is_valid or not sizes or prod(sizes.values()) != num_ranks:
         raise ConfigError(
-            f"{call} has returned {sizes!r}: return the size of each axis by its name, with the "
-            f"product {num_ranks}, or None, as in {_EXAMPLE}"
+            f"{call} has returned {sizes!r}. The job asks for each number of ranks in advance: "
+            f"return the size of each axis by its name, with the product {num_ranks}, or None, as "
+            f"in {_EXAMPLE}"
         )
     if missing := [name for name in data_axes if name not in sizes]:
         raise ConfigError(
-            f"{call} has no axis {missing[0]!r}, which data_axes names: give it the size 1"
+            f"data_axes names {missing[0]!r}, but {call} has only the axes {', '.join(sizes)}: "
+            "use the same names in both, and the size 1 for an unused axis"
         )
     return Axes(tuple(sizes), tuple(sizes.values()), tuple(n for n in sizes if n in data_axes))

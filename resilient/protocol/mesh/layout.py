@@ -46,6 +46,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, groupby, islice
+from operator import attrgetter
 from statistics import median
 from typing import NamedTuple, TypeAlias
 
@@ -287,10 +288,11 @@ def _why_none(parallel: Parallel, sizes: Mapping[int, int]) -> str:
     if not fullest:
         return "no layout fits: no slot is alive: wait for a node"
     if parallel.listed:
-        limit = f" and at least {parallel.min_world_size}" * (parallel.min_world_size > 1)
+        smallest = min((series.first for series in parallel.listed), key=attrgetter("world_size"))
+        limit = f", min_world_size is {parallel.min_world_size}" * (parallel.min_world_size > 1)
         return (
-            f"no layout fits: mesh= has no mesh with at most {_num_groups(sizes, 1)}{limit} ranks "
-            "for the slots that are there: allow a smaller mesh, or wait for more slots"
+            f"no layout fits: the smallest mesh of the script is {smallest}{limit}, and the job "
+            f"has {_groups(_num_groups(sizes, 1), 1)}: allow another mesh, or wait for more slots"
         )
     lacking: list[tuple[int, int, int, int]] = []
     for pp, tp in _pairs(parallel):

@@ -73,7 +73,7 @@ NOT_LOADED = "its load_state_dict() has not brought its changes back"
 PARTLY_LOADED = f"{NOT_LOADED} completely"
 NOT_REMADE = "the first step after the restore has not changed it again"
 
-_LIBRARIES = PLATFORM | {*FRAMEWORKS, *MODELS, "resilient"}
+_LIBRARIES = PLATFORM | {*FRAMEWORKS, *MODELS, "resilient", "torchtitan"}
 """The packages whose code changes its hooks and its variables only for its own bookkeeping."""
 
 _OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")

@@ -55,7 +55,7 @@ def test_a_tensor_parallel_group_stays_on_a_node_only_if_such_groups_fill_it() -
     alive = {"a": range(3), "b": range(3), "c": range(2)}
     assert choose(parallel_of(long_context, node_size=3), alive).mesh == (2, 4, 1)
     refusal = choose(parallel_of(long_context, node_size=4), alive)
-    assert isinstance(refusal, Refusal) and "mesh= has no mesh" in refusal.reason
+    assert isinstance(refusal, Refusal) and "script is pp 2 x dp 1 x cp 2 x tp 2" in refusal.reason
 
 
 def test_the_ranks_with_the_same_place_on_the_data_axes_are_a_replica() -> None:
@@ -70,10 +70,10 @@ def test_the_ranks_with_the_same_place_on_the_data_axes_are_a_replica() -> None:
 @pytest.mark.parametrize(
     ("function", "data_axes", "words"),
     [
-        (experts, None, "needs a function and a tuple of data axes"),
-        (experts, "dp", "needs a function and a tuple of data axes"),
-        (None, ("dp",), "needs a function"),
-        (experts, ("data",), "has no axis 'data'"),
+        (experts, None, "data_axes=None must be a tuple"),
+        (experts, "dp", "data_axes='dp' must be a tuple"),
+        (None, ("dp",), "must be a function"),
+        (experts, ("data",), "has only the axes dp, ep"),
         ({4: {"dp": 4}}.__getitem__, ("dp",), r"mesh\(1\) has raised KeyError"),
         (lambda n: {"dp": n // 2, "cp": 2}, ("dp",), "with the product 1, or None"),
         (lambda n: (n,), ("dp",), "the size of each axis by its name"),

@@ -284,3 +284,11 @@ def test_hsdp_goes_on_without_the_replica_of_a_lost_node(launcher, etcd, referen
 def test_what_cannot_follow_to_fewer_ranks_is_refused(launcher, arguments):
     run = titan(arguments).run(launcher, "--min-world-size=1")
     assert run.code == 2 and "remove --min-world-size" in run.stderr, run.text()
+
+
+@pytest.mark.nightly
+def test_an_auxiliary_loss_keeps_its_bits_without_a_warning(launcher, references):
+    case = titan("--experts --balances-batches")
+    run = case.run(launcher, "--inject=kill:rank=1,step=5")
+    case.assert_as_plain(references, run)
+    assert "AuxLoss" not in run.stderr, "a user of torchtitan could not follow such a warning"

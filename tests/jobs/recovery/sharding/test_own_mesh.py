@@ -140,3 +140,11 @@ def test_no_checkpoint_takes_holders_for_equal_that_differ_after_a_resize(launch
     assert launch(saved, script=SCRIPT, arguments=(*arguments, "stop=8")).wait().code == 75
     assert launch(saved, script=SCRIPT, arguments=arguments, num_ranks=2).wait().code == 0
     assert len(manifests_in(tmp_path / "saved")) == 2
+
+
+@pytest.mark.slow
+def test_a_job_without_a_smaller_mesh_says_so_and_replaces_its_rank(launch) -> None:
+    options = "--replace=no", "--inject=kill:rank=1,step=3"
+    run = launch(*options, script=SCRIPT, arguments=("pipeline",), num_ranks=2).wait()
+    assert (run.code, run.generations, run.world_size) == (0, 2, 2), run.text()
+    assert "no mesh for fewer than 2 ranks" in run.stderr.partition("died")[0], run.text()
