@@ -252,7 +252,7 @@ class Gradients:
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         microbatch = batch.microbatches[index]
-        self._name_missed_weight()
+        self._name_wrong_weight()
         self._weights.weigh(microbatch.num_samples, batch.num_samples)
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
@@ -261,18 +261,29 @@ class Gradients:
             self._seed = batch.seed
             set_seed(mix(batch.seed, microbatch.number))
 
-    def _name_missed_weight(self) -> None:
-        """Say once if the last microbatch had no loss that could get its weight. Only the last
-        stage of a pipeline has a loss."""
+    def _name_wrong_weight(self) -> None:
+        """Say once if the losses of the last microbatch could not get its weight exactly once.
+
+        Only the last stage of a pipeline has losses, and it has several of them.
+        """
         context = self._generation_context
         pp, _, _ = context.sizes
-        is_last = context.rank * pp // context.world_size == pp - 1
-        if self._weights.has_missed and is_last and not self._has_named_weight:
-            self._has_named_weight = True
-            say(
-                f"rank {context.rank} has computed gradients without calling backward() on a "
-                "single number, so its batch gets the wrong weight. Write loss.backward()"
+        if self._weights.has_missed and context.rank * pp // context.world_size == pp - 1:
+            line = (
+                "has computed gradients without calling backward() on a single number, so its "
+                "batch gets the wrong weight. Write loss.backward()"
             )
+        elif self._weights.may_weigh_twice and pp == 1:
+            line = (
+                "calls backward() on several numbers for one batch. If one of them contains a "
+                "gradient from an earlier call, it gets the weight of the batch twice. Write "
+                "output.backward(gradient) for that one"
+            )
+        else:
+            return
+        if not self._has_named_weight:
+            self._has_named_weight = True
+            say(f"rank {context.rank} {line}")
 
     @contextmanager
     def accumulating(self) -> Iterator[float]:
@@ -318,7 +329,7 @@ class Gradients:
                 )
         for reducer in self._reducers:
             reducer.settle()
-        self._name_missed_weight()
+        self._name_wrong_weight()
         self._weights.settle()
         self._share = None
         self._end_microbatches()

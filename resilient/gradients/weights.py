@@ -37,6 +37,7 @@ class LossWeights:
 
     Attributes:
         weighs_losses: the losses get the factor, and not the parameters.
+        may_weigh_twice: a batch has had a further loss, which may contain a weighted gradient.
 
     Args:
         world_size: number of the ranks that average gradients.
@@ -44,7 +45,8 @@ class LossWeights:
 
     def __init__(self, world_size: int) -> None:
         self._factor, self._world_size = 1.0, world_size
-        self.weighs_losses = False
+        self.weighs_losses = self.may_weigh_twice = False
+        self._reaches_input: bool | None = None
         self._patches: ExitStack | None = None
         self._has_missed = False  # a backward pass has begun without a loss
         self._has_scaled = False  # since the last call of `weigh`
@@ -121,11 +123,17 @@ class LossWeights:
                 self._weighed[id(param)] = param
                 self._handles.append(param.register_hook(self._scale))
 
-    def _scale_losses(self, gradients: Sequence[Any], accumulates: bool) -> Sequence[Any]:
+    def _scale_losses(
+        self, outputs: Sequence[Any], gradients: Sequence[Any], accumulates: bool
+    ) -> Sequence[Any]:
         self._has_missed = self._factor != 1.0
         if not accumulates:  # the result may go into a loss, as with a gradient penalty
             return gradients
-        return [self._scale(g) if g is not None and g.shape in ((), (1,)) else g for g in gradients]
+        if self._factor != 1.0 and _is_of_loss(gradients[0]):
+            self.may_weigh_twice |= self._has_scaled and bool(self._reaches_input)
+            if self._reaches_input is None:  # the first weighted loss stands for all
+                self._reaches_input = _reaches_input(outputs[0])
+        return [self._scale(one) if _is_of_loss(one) else one for one in gradients]
 
     @contextmanager
     def by_hand(self) -> Iterator[float]:
@@ -161,3 +169,19 @@ class LossWeights:
         if self._patches is not None:
             self._patches.close()
         self._handles, self._weighed, self._waiting, self._patches = [], {}, [], None
+
+
+def _is_of_loss(gradient: Any) -> bool:
+    return gradient is not None and gradient.shape in ((), (1,))
+
+
+def _reaches_input(loss: Any) -> bool:
+    """Return whether the backward pass of a loss fills the `grad` of another tensor than a
+    parameter."""
+    seen, nodes = set(), [getattr(loss, "grad_fn", None)]
+    while nodes:
+        if (node := nodes.pop()) is not None and node not in seen:
+            seen.add(node)
+            nodes += [following for following, _ in node.next_functions]
+    leaves = (node.variable for node in seen if hasattr(node, "variable"))
+    return not all(isinstance(leaf, nn.Parameter) for leaf in leaves)

@@ -343,17 +343,17 @@ current_backward: Callable[[], int] = torch._C._current_graph_task_id
 
 
 def change_first_gradients(
-    change: Callable[[Sequence[Any], bool], Sequence[Any]], until: ExitStack
+    change: Callable[[Sequence[Any], Sequence[Any], bool], Sequence[Any]], until: ExitStack
 ) -> None:
     """Pass the gradients with which each outermost backward pass begins through a function.
 
     Args:
-        change: also gets False for `torch.autograd.grad`, and True for `backward`.
+        change: gets the outputs, their gradients, and False for `torch.autograd.grad`.
     """
 
     def run(below: Any, outputs: Any, gradients: Any, *args: Any, **kwargs: Any) -> Any:
         if current_backward() < 0:
-            gradients = tuple(change(gradients, bool(kwargs.get("accumulate_grad"))))
+            gradients = tuple(change(outputs, gradients, bool(kwargs.get("accumulate_grad"))))
         return below(outputs, gradients, *args, **kwargs)
 
     patch(torch.autograd, "_engine_run_backward", around(run), until=until)

@@ -251,8 +251,7 @@ class Replicas:
         is_first, self.must_compare = self.must_compare, False
         if registry is None or committed is None or group is None:
             return
-        if self._layouts is not None and committed.step <= FIRST_STEPS:
-            shard_checks.check_replicas(registry, self._layouts, live.placement.mesh, group)
+        self._compare_on_own_mesh(registry, committed.step)
         if not self._is_whole:
             if self._has_common and self._common_differs(registry):
                 self._divide_again(self._context.shard_map.without_common())
@@ -273,6 +272,19 @@ class Replicas:
             self._become_shards(line, unused)
         elif owned.difference(live.placement.owned_names):
             self._set_owned(owned)
+
+    def _compare_on_own_mesh(self, registry: ProtectedObjects, step: int) -> None:
+        """Refuse replicas that differ in the first steps, and name them later. Collective."""
+        if (layouts := self._layouts) is None:
+            return
+        try:
+            mesh = self._live.placement.mesh
+            shard_checks.check_replicas(registry, layouts, mesh, self._context.peers())
+        except ConfigError as error:
+            if step <= FIRST_STEPS:
+                raise
+            self._layouts = None
+            self._say([f"{error}. Otherwise a checkpoint lacks values, and a fault ends the job"])
 
     def _find_owned(self, registry: ProtectedObjects) -> set[str]:
         """Return the objects of some ranks that do not fit into their records. Collective."""

@@ -18,7 +18,7 @@ checkpoint.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import Any, NamedTuple, Protocol
@@ -403,10 +403,18 @@ class Restoration:
             part = self._get_whole(parts, chosen, holdings)
             self._take_old(part.manifest.placement)
         part = without(part, self._registry.of_some - self._registry.objects.keys())
+        if is_start:
+            self._name_lost_modules(part, note)
         snapshot = self._load(part, may_lack=is_start or not step)
         if self._division is StateDivision.BY_RANK:
             self._spread(part.manifest.placement, parts, note)
         return snapshot
+
+    def _name_lost_modules(self, part: Part, note: Callable[[str], None]) -> None:
+        """Name the modules of this rank that the checkpoint has only in the shard of another."""
+        modules = self._old.owners.keys() & map(object_of, self._registry.parameters)
+        if lost := sorted(modules.difference(map(object_of, part.tensors))):
+            note(f"rank {self._rank}: {', '.join(lost)} begins again, because another rank had it")
 
     def _open(
         self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
@@ -508,17 +516,19 @@ class Restoration:
             holdings.give_up_own()
             if self.is_divided_alike or self._division is not StateDivision.BY_RANK:
                 parts.clear()  # else see `_spread`
-        usable = (
+        main, *further = (
             self._with_own_states(found[shard]) if offer and not offer.is_live else found[shard]
             for shard, offer in zip(own, offers, strict=True)
         )
-        return reduce(Part.together_with, (part.of_component() for part in usable))
+        if not self.is_divided_alike:
+            further = self._inherited_objects(found, wanted[1:])
+        return reduce(Part.together_with, map(Part.of_component, [main, *further]))
 
     def _inherited_shards(self) -> list[list[int]]:
         """Return the old shards with which the ranks continue, if these have other holders now.
 
         Returns:
-            For each old component, the shard of each rank, or -1.
+            For the main component and for each of `owned_names`, the shard of each rank, or -1.
         """
         old, ranks, had = self._old, range(self._size), [report.shard for report in self._reports]
         heirs = self.heirs if old.world_size != self._size else {rank: rank for rank in ranks}
@@ -526,9 +536,19 @@ class Restoration:
         if old.owned_names:
             owners = {name: old.owners[name] for name in old.owned_names}
             _, shards = holders.whole(old.mesh, old.world_size, owners).shards
-            by_rank = dict(enumerate(shards))
-            found.append([by_rank.get(heirs.get(rank, -1), -1) for rank in ranks])
+            for name, having in owners.items():
+                # One rank may now have the objects of several old ones.
+                sources = dict.fromkeys(self._place.owners.get(name, ()), having[0])
+                sources |= {rank: heir for rank, heir in heirs.items() if heir in having}
+                found.append([shards[sources[rank]] if rank in sources else -1 for rank in ranks])
         return found
+
+    def _inherited_objects(
+        self, parts: Mapping[int, Part], wanted: Sequence[Sequence[int]]
+    ) -> list[Part]:
+        """Return a part for each of `owned_names` that this rank gets, given its old shards."""
+        pairs = zip(self._old.owned_names, (shards[self._rank] for shards in wanted), strict=True)
+        return [only(parts[shard], [name]) for name, shard in pairs if shard >= 0]
 
     def _with_own_states(self, part: Part) -> Part:
         """Return a part with copies of its optimizer state, so no step writes to a checkpoint."""

@@ -80,7 +80,7 @@ def rounds_of(need: Need, nodes: Sequence[int]) -> list[dict[int, Route]]:
     """
     have = {shard: set(ranks) for shard, ranks in need.givers.items()}
     lacking: dict[int, list[int]] = {}
-    for rank, shard in chain.from_iterable(map(enumerate, need.wanted)):
+    for rank, shard in sorted(set(chain.from_iterable(map(enumerate, need.wanted)))):
         if shard >= 0 and rank not in have[shard]:
             lacking.setdefault(shard, []).append(rank)
     rounds = []

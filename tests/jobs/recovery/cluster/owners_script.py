@@ -1,6 +1,7 @@
 """Only rank 0 has a list of the steps, and perhaps a module and large tensors that count them.
 
-The ranks of the first generation wait at step 7 if the argument "hold" is given.
+With the argument "last", the last rank has the module. The ranks of the first generation wait at
+step 7 if the argument "hold" is given.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ def main(job, out):
     own = {"steps": steps, "module": module if "module" in HABITS else None} if not job.rank else {}
     best = {"weights": torch.zeros(1)}  # it becomes large in the third step
     own |= {"best": best} if "best" in HABITS and not job.rank else {}
+    own |= {"module": module} if "last" in HABITS and job.rank == job.world_size - 1 else {}
     job.protect(model=model, optimizer=optimizer, large=large if "large" in HABITS else None, **own)
     for step in range(job.step, NUM_STEPS):
         while "hold" in HABITS and job.generation == 0 and step == 7:

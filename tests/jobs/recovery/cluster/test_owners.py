@@ -76,6 +76,14 @@ def test_a_value_of_rank_0_that_becomes_large_gets_a_shard(launch, tmp_path: Pat
     assert torch.load(tmp_path / "best.pt")["weights"][0] == NUM_STEPS - 2
 
 
+def test_one_rank_takes_the_large_objects_of_two_old_ones(launch) -> None:
+    options = "--replace=no", "--inject=kill:rank=1,step=6"
+    run = launch(*options, script=SCRIPT, arguments=("best", "last"), num_ranks=2).wait()
+    assert (run.code, run.world_size) == (0, 1), run.text()
+    state = final_state(run.out)
+    assert (state["module"], state["best"]) == (NUM_STEPS, NUM_STEPS - 2), run.text()
+
+
 def test_a_large_value_that_differs_returns_to_its_rank(launch) -> None:
     faults = "--inject=kill:rank=1,step=0,at=optimizer", "--inject=kill:rank=1,step=6"
     run = launch(*faults, script=SCRIPT, arguments=("large",), num_ranks=2).wait()

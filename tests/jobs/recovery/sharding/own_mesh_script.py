@@ -11,6 +11,8 @@ hold       the job waits for the loss of ranks at step 3, and for their return a
 stop=N     the job stops after this step
 owner      rank 0 alone keeps the optimizer state of the plain weights
 by-hand    the script calls `torch.autograd.grad`
+cached     a second loss contains the gradient of the first one
+late       the script stops averaging its gradients in step 5
 forgetful  the script does not average its gradients
 """
 
@@ -153,13 +155,18 @@ def train(job, out, kind, habits):
             inputs, targets = batch.to(device).split(moe.CONTEXT, 1)
             if kind == "pipeline":
                 pipeline.step(inputs, target=targets[:, 0])
+            elif "cached" in habits:
+                cut = (outputs := model(inputs)).detach().requires_grad_()
+                F.cross_entropy(cut, targets[:, 0]).backward()
+                (outputs * cut.grad).sum().backward()
             elif "by-hand" in habits:
                 loss, params = F.cross_entropy(model(inputs), targets[:, 0]), [*model.parameters()]
                 for param, gradient in zip(params, torch.autograd.grad(loss, params), strict=True):
                     param.grad = gradient
             else:
                 F.cross_entropy(model(inputs), targets[:, 0]).backward()
-            if kind in ("dense", "pipeline") and "forgetful" not in habits:
+            forgets = "forgetful" in habits or ("late" in habits and job.step >= 5)
+            if kind in ("dense", "pipeline") and not forgets:
                 average(model, axis.get_group())
             optimizer.step()
             optimizer.zero_grad()

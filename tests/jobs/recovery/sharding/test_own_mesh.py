@@ -119,18 +119,21 @@ def test_a_stopped_job_continues_from_its_components_on_any_mesh(launch, plain, 
 
 
 @pytest.mark.slow
-def test_replicas_that_drift_apart_get_one_line_in_the_first_step(launch) -> None:
+def test_replicas_that_drift_apart_get_one_line(launch) -> None:
     run = launch(script=SCRIPT, arguments=("dense", "forgetful"), num_ranks=2).wait()
     assert run.code == 2 and "differs between the replicas" in run.stderr, run.text()
     assert "average their gradients" in run.stderr and "Traceback" not in run.stderr
+    late = launch(script=SCRIPT, arguments=("dense", "late"), num_ranks=2).wait()
+    assert late.code == 0 and late.stderr.count("differs between the replicas") == 1, late.text()
 
 
 @pytest.mark.slow
-def test_gradients_without_a_loss_get_one_line_if_they_need_a_weight(launch) -> None:
+@pytest.mark.parametrize(("habit", "words"), [("by-hand", "wrong weight"), ("cached", "twice")])
+def test_gradients_that_cannot_get_their_weight_get_one_line(launch, habit, words) -> None:
     options = "--replace=no", "--inject=kill:rank=1,step=3"
-    run = launch(*options, script=SCRIPT, arguments=("dense", "by-hand")).wait()
+    run = launch(*options, script=SCRIPT, arguments=("dense", habit)).wait()
     before, _, after = run.stderr.partition("3 ranks continue")
-    assert "wrong weight" in after and "wrong weight" not in before, run.text()
+    assert words in after and words not in before, run.text()
 
 
 @pytest.mark.slow
