@@ -9,6 +9,7 @@ loads the mark, and reads the batches since then again.
 from __future__ import annotations
 
 import dataclasses
+import io
 import math
 import pickle
 import zlib
@@ -83,7 +84,7 @@ def _with_cursors(state: Any, convert: Callable[[Any], Any]) -> Any:
     """Return the state of a loader with a converted position for each stream of `datasets`.
 
     torchtitan pickles these positions, and would unpickle whatever a mark has in their place. So a
-    mark has their plain values, and only bytes of this process are ever unpickled.
+    mark has their plain values, and torchtitan gets only bytes that this process has pickled.
     """
     if isinstance(state, dict):
         return {
@@ -95,8 +96,18 @@ def _with_cursors(state: Any, convert: Callable[[Any], Any]) -> Any:
     return state
 
 
-def _unpickled(cursor: Any) -> Any:
-    return pickle.loads(cursor) if isinstance(cursor, bytes) else cursor
+class _PlainValues(pickle.Unpickler):
+    """Reads only plain values, because a position may come from a checkpoint of torchtitan."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        raise ConfigError(
+            f"the position of a stream of datasets contains a {module}.{name}, which the job "
+            "cannot keep: give the state of the stream only numbers, strings, lists and dicts"
+        )
+
+
+def _plain(cursor: Any) -> Any:
+    return _PlainValues(io.BytesIO(cursor)).load() if isinstance(cursor, bytes) else cursor
 
 
 def _padding_like(batch: Any) -> Any:
@@ -161,7 +172,7 @@ class Streams:
     def _mark(self, states: dict[int, Any], max_bytes: float = math.inf) -> None:
         new = {}
         for stream, state in states.items():
-            plain = dump(_with_cursors(state, _unpickled), "the state of the loader")
+            plain = dump(_with_cursors(state, _plain), "the state of the loader")
             if len(data := zlib.compress(plain, 1)) <= max_bytes:
                 new[stream] = self._step, data, list(self._portion)
             elif self._step - self.marks[stream][0] >= MAX_MARK_AGE and not self._has_warned:

@@ -390,6 +390,8 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
     "resilient/data/processes.py": 1,  # batches, which this process's own data workers have pickled
+    # It refuses every class and function, which test_torchtitan.py shows.
+    "resilient/frameworks/torchtitan_data.py": 1,
     # It loads what the caller has written to its private directory.
     "launcher/resilient_run/commands/launch/__main__.py": 1,
     # It loads the classes that a rank and its own data workers send to each other.

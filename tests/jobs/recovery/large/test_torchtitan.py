@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import shutil
 from collections import Counter
 from functools import partial
@@ -12,6 +13,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from resilient.adapter import ConfigError
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, SIGKILL_STATUS
 from resilient.state.copies.checkpoint_files import steps_in
 from tests.gpu import IS_EMULATED
@@ -245,6 +247,20 @@ def test_a_kill_costs_no_shuffled_sample_and_no_step_that_torchtitan_has_saved(
     run = case.run(launcher, "--memory-checkpoint-every=100 --inject=kill:rank=1,step=8")
     case.assert_as_plain(references, run)
     assert first_steps(run) == [0, 6], run.text()
+
+
+def test_the_position_of_a_stream_runs_no_code(tmp_path):
+    from resilient.frameworks.torchtitan_data import _plain
+
+    class Attack:
+        def __reduce__(self):
+            return open, (str(tmp_path / "attacked"), "w")
+
+    position = {"shard": 3, "previous": None, "seeds": [2**100, (1.5, "a")]}
+    assert _plain(pickle.dumps(position)) == position
+    with pytest.raises(ConfigError, match=r"contains a _?io\.open"):
+        _plain(pickle.dumps(position | {"previous": Attack()}))
+    assert not (tmp_path / "attacked").exists()
 
 
 @pytest.mark.nightly
