@@ -10,31 +10,19 @@ import sys
 from importlib.machinery import ModuleSpec, PathFinder
 
 MAX_GPUS = 8
+_KERNELS_OF_MEGATRON = (".causal_conv1d_varlen", ".batch_invariant_decode", ".ops.paged_stash")
 
-_KERNELS_OF_MEGATRON = (
-    "megatron.core.ssm.ops.common.causal_conv1d_varlen",
-    "megatron.core.ssm.ops.mamba2.batch_invariant_decode",
-    "megatron.core.transformer.moe.ops.paged_stash",
-)
+
+def _fields(names, kind=ctypes.c_int64):
+    return tuple((name, kind) for name in names.split())
 
 
 class Usage(ctypes.Structure):
     """The use of the GPUs by one process. emulator.h has the same layout."""
 
-    _fields_ = (
-        ("used_bytes", ctypes.c_int64 * MAX_GPUS),
-        ("has_context", ctypes.c_int64 * MAX_GPUS),
-        ("num_syncs", ctypes.c_int64),
-        ("to_device_bytes", ctypes.c_int64),
-        ("to_host_bytes", ctypes.c_int64),
-        ("nccl_bytes", ctypes.c_int64),
-        ("num_communicators", ctypes.c_int64),
-        ("num_splits", ctypes.c_int64),
-        ("registered_bytes", ctypes.c_int64),
-        ("num_uses_after_free", ctypes.c_int64),
-        ("pins_until_ns", ctypes.c_int64),
-        ("linger_ns", ctypes.c_int64),
-        ("lingers_until_ns", ctypes.c_int64),
+    _fields_ = _fields("used_bytes has_context", ctypes.c_int64 * MAX_GPUS) + _fields(
+        "num_syncs to_device_bytes to_host_bytes nccl_bytes num_communicators num_splits "
+        "registered_bytes num_uses_after_free pins_until_ns linger_ns lingers_until_ns"
     )
 
 
@@ -68,13 +56,9 @@ class Reading(ctypes.Structure):
         num_sync_copies: the copies that block, or whose memory on the host is not pinned.
     """
 
-    _fields_ = tuple(
-        (name, ctypes.c_int64)
-        for name in (
-            *("host_ns", "blocked_ns", "device_ns", "kernels_ns", "to_host_ns", "to_device_ns"),
-            *("links_ns", "num_kernels", "num_products", "num_drains", "num_fresh_waits"),
-            *("num_old_waits", "num_sync_copies"),
-        )
+    _fields_ = _fields(
+        "host_ns blocked_ns device_ns kernels_ns to_host_ns to_device_ns links_ns num_kernels "
+        "num_products num_drains num_fresh_waits num_old_waits num_sync_copies"
     )
 
 
@@ -113,22 +97,19 @@ class _TorchFinder:
     def find_spec(self, name, path=None, target=None):
         if name == "resilient.cuda_driver":  # a process without torch opens the driver
             ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
-        if name in _KERNELS_OF_MEGATRON:
-            return ModuleSpec(name, _MissingKernels())
+        if name.startswith("megatron.") and name.endswith(_KERNELS_OF_MEGATRON):
+            return ModuleSpec(name, self)
         spec = PathFinder.find_spec(name, path) if name == "torch" else None
         if spec is not None:
             execute = spec.loader.exec_module
             spec.loader.exec_module = lambda torch: _import_torch(torch, execute)
         return spec
 
-
-class _MissingKernels:
-    """Loads a module of Triton kernels with None for each of them, so that only a use fails."""
-
     def create_module(self, spec):
         return None
 
     def exec_module(self, module):
+        """Load a module of Triton kernels with None for each of them, so that only a use fails."""
         module.__getattr__ = lambda name: None
 
 

@@ -15,10 +15,10 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <csignal>
 #include <cstring>
 #include <map>
-#include <mutex>
 #include <random>
 #include <set>
 #include <span>
@@ -168,16 +168,10 @@ size_t with_type(ncclDataType_t type, auto function) {
 }
 size_t size_of(ncclDataType_t type) { return with_type(type, [](auto) {}); }
 
-// The factors of the sums that multiply first. Their operators come after the built-in ones.
-std::mutex factors_lock;
-std::vector<double> factors;
-
 // Reduces `total` elements in the order of the ranks, and keeps `count` of them from `first` on.
 ncclResult_t reduce(const void* in, void* out, size_t total, size_t first, size_t count,
                     ncclDataType_t type, ncclRedOp_t op, ncclComm_t comm, cudaStream_t stream) {
-  std::unique_lock lock(factors_lock);
-  double factor = op < ncclNumOps ? 1 : factors[op - ncclNumOps];
-  lock.unlock();
+  float factor = op < ncclNumOps ? 1 : std::bit_cast<float>(op);
   return launch(comm, stream, total * size_of(type), [=] {
     const std::string& all = gather(comm, in, total * size_of(type));
     with_type(type, [&]<class T>(T) {
@@ -407,15 +401,12 @@ ncclResult_t ncclGather(const void* in, void* out, size_t count, ncclDataType_t 
     ncclRecv((char*)out + peer * count * size_of(type), count, type, peer, comm, stream);
   return ncclGroupEnd();
 }
+// The operator of a sum that multiplies first has the bits of its factor, which is a positive float.
 ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
                                       ncclScalarResidence_t residence, ncclComm_t) {
-  if (residence != ncclScalarHostImmediate) return ncclInvalidArgument;
-  double factor = 1;
-  with_type(type, [&]<class T>(T) { factor = double(*(T*)scalar); });
-  std::lock_guard lock(factors_lock);
-  size_t index = std::find(factors.begin(), factors.end(), factor) - factors.begin();
-  if (index == factors.size()) factors.push_back(factor);
-  return *op = ncclRedOp_t(ncclNumOps + index), ncclSuccess;
+  if (residence != ncclScalarHostImmediate || type == ncclFloat64) return ncclInvalidArgument;
+  with_type(type, [&]<class T>(T) { *op = std::bit_cast<ncclRedOp_t>(float(*(T*)scalar)); });
+  return int(*op) < ncclNumOps ? ncclInvalidArgument : ncclSuccess;
 }
 ncclResult_t ncclRedOpDestroy(ncclRedOp_t, ncclComm_t) { return ncclSuccess; }
 ncclResult_t ncclAllReduce(const void* in, void* out, size_t count, ncclDataType_t type,
