@@ -20,7 +20,7 @@ class GenerationContext:
             Only `Loop.use_checkpoints` replaces it, before the state is restored.
         predecessor: the page of the process that had this rank before. It has the rank's own small
             state.
-        axes: those of the mesh, if the train function needs one.
+        axes: the axes of the mesh, if the train function needs one.
     """
 
     generation: int

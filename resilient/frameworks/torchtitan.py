@@ -162,13 +162,13 @@ def _set_up_torch(config: Any) -> None:
 
 
 class _Remains:
-    """What the earlier trainers of this process have left behind.
+    """Tracks the memory and the work that earlier trainers have left in this process.
 
-    Only their state may stay on the GPU, because the job restores the next trainer from it.
+    Only the state of a trainer may stay on the GPU, because the job restores the next one from it.
 
     Attributes:
         saving: the checkpoint that the last trainer was writing in the background, or None.
-        place: what the compiled code of this process may have as constants, or None.
+        place: the rank and the world size, which compiled code may have as constants, or None.
         has_foreign_buffers: a back end beside NCCL has mapped the memory of other ranks.
     """
 

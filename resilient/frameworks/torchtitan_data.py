@@ -30,10 +30,11 @@ MARK_EVERY = 20
 """The number of steps between two marks."""
 
 MAX_MARK_BYTES = 256 << 10
-"""Within a very long document, the older mark stays. Each commit sends it to the next node."""
+"""The size limit of a new mark, because each commit sends the mark to the next node. Within a
+very long document, the state of a loader is larger, and the older mark stays."""
 
 MAX_MARK_AGE = 10 * MARK_EVERY
-"""One line names a mark that has stayed for so many steps."""
+"""The number of steps after which the job warns that it has not renewed a mark."""
 
 
 class Portion(NamedTuple):

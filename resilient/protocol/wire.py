@@ -81,8 +81,10 @@ CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TRITON_HOME")
 
 
 class CacheVariables(Message, frozen=True):
-    """Those of `CACHE_VARIABLES` that the script has set before its train function. The agent
-    shares the files in these directories with other nodes."""
+    """The values that the script has given to `CACHE_VARIABLES` before its train function.
+
+    Each value names a directory. The agent shares the files in it with other nodes.
+    """
 
     values: dict[str, str]
 

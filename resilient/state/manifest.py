@@ -152,7 +152,7 @@ class Component(Struct, frozen=True):
     """A set of objects or parameters that has its own holders; see moving/holders.py.
 
     Attributes:
-        names: those of its objects or parameters. The main component has none.
+        names: the names of its objects or parameters. The main component has none.
         is_common: its shards have more holders than the main ones.
     """
 

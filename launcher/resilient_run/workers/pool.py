@@ -116,7 +116,7 @@ class WorkerPool:
         roles: the role of each node. See `RendezvousSession` in agent/session.py.
         worker_logs: the log files of every worker that was ever started on this node.
         network_variables: the environment variables for the network that the script has set.
-        cache_variables: those for the caches of the compilers.
+        cache_variables: the variables that name the caches of the compilers.
     """
 
     def __init__(

@@ -54,7 +54,7 @@ _FOR_CHECKPOINTS = (
 """The arguments of `train` that it passes on to a save."""
 
 _WHOLE_STATE = {"finetune": False, "load_optim": True, "load_rng": True, "ckpt_step": None}
-"""With these arguments, `load_checkpoint` ignores the options for the first checkpoint."""
+"""The arguments that let `load_checkpoint` ignore the options for the first checkpoint."""
 
 
 class MegatronLmSupport(Adapter):
@@ -169,7 +169,7 @@ class Pretraining:
                 "to go back, give resilient-run a new --checkpoint-dir"
             )
         if self._is_restored:
-            # This would count an evaluation that the restored step still lacks.
+            # The backfill would count an evaluation that the restored step still lacks.
             patch(training, "backfill_consumed_samples_from_iteration", lambda _: lambda: None)
         state.iteration = state.resume_iteration = loop.step
         state.resume_num_floating_point_operations = state.num_floating_point_operations_so_far

@@ -57,7 +57,7 @@ TENSOR_EFFICIENCY = 0.9
 """The part of its speed that a slot keeps with each doubling of the tensor-parallel degree."""
 
 MIN_GAIN = 1.2
-"""A depth of the pipeline is worth a line if it is estimated to be so many times as fast."""
+"""The estimated speedup from which the job suggests another depth of the pipeline."""
 
 
 class Mesh(NamedTuple):

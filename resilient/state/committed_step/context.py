@@ -45,8 +45,8 @@ class RankContext:
         shard_map: the holders of each shard.
         places: the node and the shards of each rank.
         lone_shard: the shard that no other rank than this one holds, or None.
-        own_axes: those of `mesh=`, on which the script keeps its replicas equal by itself. None:
-            the job does so, if it has a mesh.
+        own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
+            None: the job keeps them equal, if it has a mesh.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         probation_end: see `Probation.end_step`. It is 0 without a probation.
         verdict: the newest verdict on which the values of this rank depend, or None if all is

@@ -68,8 +68,8 @@ class LiveState:
 
     Attributes:
         committed: the last committed step, which is kept between two generations, or None.
-        placements: those of the shards with which this process has trained last. The main shard
-            comes first.
+        placements: the placement of each shard with which this process has trained last. The main
+            shard comes first.
         rank_state: the small state of this rank.
         registry: the objects of the current generation. It is None between two generations.
         num_commits: in the current generation.

@@ -312,7 +312,7 @@ class MemoryCheckpoints:
         self._status = _NOT_READY
         self._role = CopyRole()
         self._slots: dict[int, _MappedSlot] = {}  # once their memory is reserved
-        # These have the shard as their key.
+        # The key of the next three dicts is the number of a shard.
         self._sizes: dict[int, int] = {}  # the bytes that a slot needs
         self._refused_sizes: dict[int, int] = {}  # of the last checkpoint that was too large
         self._wished_sizes: dict[int, int] = {}  # that the ledger has from this generation

@@ -54,8 +54,8 @@ class ShardMap:
     """The components of a state, and the holders of their shards.
 
     Attributes:
-        pieces: those of each component.
-        digest: that of all facts besides the holders that say which elements a shard has.
+        pieces: the `Pieces` of each component.
+        digest: a hash of all facts besides the holders that say which elements a shard has.
     """
 
     mesh: Mesh

@@ -157,8 +157,8 @@ class Restoration:
     """The restore of one generation, on one rank. Creating it is a collective, as are its methods.
 
     Attributes:
-        shard_map: that of the new generation, after `describe`.
-        layouts: those of the new modules, if they are on a mesh.
+        shard_map: the shard map of the new generation, after `describe`.
+        layouts: the layouts of the new modules, if they are on a mesh.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         reads_arena: a shard comes from the arena of a dead rank, after `load`.
@@ -537,7 +537,7 @@ class Restoration:
             owners = {name: old.owners[name] for name in old.owned_names}
             _, shards = holders.whole(old.mesh, old.world_size, owners).shards
             for name, having in owners.items():
-                # One rank may now have the objects of several old ones.
+                # After a shrink, one rank may own the objects of several former ranks.
                 sources = dict.fromkeys(self._place.owners.get(name, ()), having[0])
                 sources |= {rank: heir for rank, heir in heirs.items() if heir in having}
                 found.append([shards[sources[rank]] if rank in sources else -1 for rank in ranks])

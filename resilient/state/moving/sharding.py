@@ -65,7 +65,7 @@ class Layouts(NamedTuple):
         entries: each describes the whole tensor.
         aliases: see `Manifest`.
         digest: is equal if all holders have the same tensors and the same boxes.
-        orders: of each holder; see `exchange`.
+        orders: the orders of each holder; see `exchange`.
         outsiders: for each tensor on a smaller mesh, the holders that have it without an element.
     """
 

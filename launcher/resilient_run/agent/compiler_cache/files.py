@@ -25,7 +25,7 @@ from itertools import islice
 from pathlib import Path
 
 MAX_FILE_BYTES = 32 << 20
-"""This leaves out the precompiled headers of Inductor, which have about 150 MB."""
+"""The size limit of a shared file. It excludes the precompiled headers of Inductor (150 MB)."""
 MAX_BYTES, MAX_FILES = 2 << 30, 50_000
 """A node offers only its newest files up to these limits, and takes no more than this in all."""
 MAX_VISITED = 4 * MAX_FILES
@@ -39,8 +39,8 @@ _NAME = re.compile(
     rf"(/(?!tmp\.){_PART}){{1,4}}",
     re.ASCII,
 )
-"""Only entries of a cache match, even if its directory has other files. No part can be "..", and
-locks and temporary files stay on their node."""
+"""Matches the path of a cache entry, and no other file in the directory of the cache. No part of
+the path can be "..". Locks and temporary files stay on their node."""
 
 
 def is_name(name: str) -> bool:

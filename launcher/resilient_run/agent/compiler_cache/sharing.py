@@ -1,4 +1,4 @@
-"""How a node gets the entries that the job has compiled on other nodes.
+"""Fetches the entries that the compilers of the job have cached on other nodes.
 
 A node without ranks asks a few nodes of the job for the names of their files, and then for the
 files that it lacks. It repeats this while it waits, and once more when it gets its first ranks.
