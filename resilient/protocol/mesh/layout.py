@@ -46,7 +46,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, groupby, islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from statistics import median
 from typing import NamedTuple, TypeAlias
 
@@ -175,13 +175,13 @@ def advice_on_depth(parallel: Parallel, num_slots: Mapping[str, int]) -> str:
     deepest = min(parallel.num_layers or 2 * max(allowed), _num_groups(sizes, 1))
     depths = (pp for pp in range(min(allowed), deepest + 1) if pp not in allowed)
     found = (_fastest(replace(estimated, pipeline=(*allowed, pp)), sizes) for pp in depths)
-    rates = [(rate, -mesh.pp) for rate, mesh in filter(None, found) if mesh.pp not in allowed]
-    rate, negated = max(rates, default=(0.0, 0))
-    more = tuple(sorted((*allowed, -negated)))
+    rates = [(rate, mesh.pp) for rate, mesh in filter(None, found) if mesh.pp not in allowed]
+    rate, depth = max(rates, key=itemgetter(0), default=(0.0, 0))  # a tie gives the shallower one
+    more = tuple(sorted((*allowed, depth)))
     if (gain := rate / expected_throughput(parallel, now[1])) < MIN_GAIN:
         return ""
     return (
-        f"a pipeline of {-negated} stages would be about {gain - 1:.0%} faster on the remaining "
+        f"a pipeline of {depth} stages would be about {gain - 1:.0%} faster on the remaining "
         f"slots. If the model can be divided so, write pipeline={more}"
     )
 
