@@ -101,11 +101,21 @@ class Parallel:
         return replace(self, pipeline=stages, shard_data=True, listed=listed)
 
     def axes_of(self, mesh: tuple[int, int, int]) -> Axes:
-        """Return the axes that the script gets in a generation with the sizes (pp, dp, tp)."""
+        """Return the axes that the script gets in a generation with the sizes (pp, dp, tp).
+
+        Raises:
+            ConfigError: the sizes come from the list of another node, and this list lacks them.
+        """
+        if not self.listed:
+            return Axes.usual(mesh)
         num_ranks = math.prod(mesh)
-        found = (series.largest(num_ranks) for series in self.listed)
-        fitting = (axes for axes in found if axes and axes.world_size == num_ranks)
-        return next(fitting, Axes.usual(mesh))
+        for series in self.listed:
+            if (axes := series.largest(num_ranks)) and axes.world_size == num_ranks:
+                return axes
+        raise ConfigError(
+            f"the job has chosen {num_ranks} ranks, but this node has no mesh for them: let mesh= "
+            "return the same on all nodes, and give all nodes the same --nproc-per-node"
+        )
 
     def shards_of(self, pp: int, dp: int, tp: int) -> int:
         """Return how many ranks of the data axis share a copy of the state, in a mesh that fits.

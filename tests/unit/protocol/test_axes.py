@@ -51,6 +51,12 @@ def test_the_list_does_not_grow_with_the_job(function) -> None:
     assert len(small.listed) == len(large.listed) < 20
 
 
+def test_a_node_whose_list_lacks_the_chosen_mesh_gets_no_other_axes() -> None:
+    layout = choose(parallel_of(long_context, max_ranks=64), {"a": range(64)})
+    with pytest.raises(ConfigError, match="chosen 64 ranks, but this node has no mesh"):
+        parallel_of(long_context, max_ranks=32).axes_of(layout.mesh)
+
+
 def test_a_tensor_parallel_group_stays_on_a_node_only_if_such_groups_fill_it() -> None:
     alive = {"a": range(3), "b": range(3), "c": range(2)}
     assert choose(parallel_of(long_context, node_size=3), alive).mesh == (2, 4, 1)
