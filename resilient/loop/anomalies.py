@@ -103,7 +103,7 @@ class Anomalies:
         if not every or self._device.type == "cpu" or torch.are_deterministic_algorithms_enabled():
             return every
         advice = "call torch.use_deterministic_algorithms(True) before job.protect()"
-        if self._protected.live.placement.sharding_id:
+        if not self._protected.live.placement.is_whole:
             raise ConfigError(f"with shards, --verify-every needs deterministic kernels: {advice}")
         if place.rank == place.generation == 0:
             say(f"--verify-every only compares the replicas. To find wrong gradients, {advice}")

@@ -228,14 +228,14 @@ class Monitors:
     def _compare_tensors(self, verifier: Verifier) -> None:
         """Raise Interrupted if the states of the ranks differ, although they are replicas."""
         live = self._protected.live
-        if not live.placement.sharding_id:
+        if live.placement.is_whole:
             mismatch = verifier.compare(self._steps.step, live.tensors_to_verify())
             self._steps.leave_with(mismatch and (verifier.script_error(mismatch) or mismatch))
         self._steps.check()
 
     def finish(self) -> None:
         """Tell the user if the final state is not verified."""
-        has_replicas = not self._protected.live.placement.sharding_id
+        has_replicas = self._protected.live.placement.is_whole
         if self._verifier is not None and has_replicas and self._generation_context.rank == 0:
             self._verifier.warn_if_unverified(self._context.step)
 

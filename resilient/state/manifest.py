@@ -215,6 +215,11 @@ class Placement(Struct, frozen=True):
         return tuple(name for one in self.components if not one.is_common for name in one.names)
 
     @property
+    def is_whole(self) -> bool:
+        """Whether all ranks are replicas in the main component."""
+        return self.main.division is StateDivision.WHOLE
+
+    @property
     def has_mesh(self) -> bool:
         return self.main.division is StateDivision.MESH
 

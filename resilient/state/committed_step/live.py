@@ -203,12 +203,13 @@ class LiveState:
         return {} if self.committed is None else self.committed.tensors()
 
     def tensors_to_verify(self) -> Tensors:
-        """Return `tensors` without the attributes of optimizers, which may be scratch memory."""
-        entries = self._entries
+        """Return the `tensors` that all ranks have. The attributes of optimizers are left out,
+        because they may be scratch memory."""
+        entries, owners = self._entries, self.placement.owners
         return {
             key: tensor
             for key, tensor in self.tensors().items()
-            if key not in entries or not entries[key].is_attribute
+            if object_of(key) not in owners and not (key in entries and entries[key].is_attribute)
         }
 
     def keeps(self, tensors: Sequence[Tensor]) -> list[bool]:

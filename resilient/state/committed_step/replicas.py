@@ -27,7 +27,6 @@ from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
 from resilient.state.gather import add_words, gather, gather_distinct, gather_words
-from resilient.state.manifest import StateDivision
 from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.holders import ShardMap
 from resilient.state.moving.restore import Restoration
@@ -84,7 +83,7 @@ class Replicas:
     @property
     def _is_whole(self) -> bool:
         """Whether each rank is taken to have all of the main component."""
-        return self._live.placement.main.division is StateDivision.WHOLE
+        return self._live.placement.is_whole
 
     @property
     def _has_common(self) -> bool:
@@ -220,11 +219,11 @@ class Replicas:
         is_apart = placement.main.num_shards == context.world_size or name in placement.owned_names
         if registry is None or live.committed is None or is_apart:
             return
-        if self._is_whole and not (live.keeps_copy or context.verify_every):
-            if name in placement.owners:
-                self._set_owned({*placement.owned_names, name})
-            else:
-                self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
+        may_divide = self._is_whole and not live.keeps_copy
+        if may_divide and name in placement.owners:
+            self._set_owned({*placement.owned_names, name})
+        elif may_divide and not context.verify_every:
+            self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
                 raise _unshardable(object_of(key))
@@ -260,17 +259,16 @@ class Replicas:
             if names := registry.of_some.intersection(map(object_of, registry.parameters)):
                 raise _unshardable(min(names))
             return
-        if committed.step and self._context.verify_every:
-            return  # a difference is then a fault of the hardware, which the verifier finds
-        unused, self._unused = self._unused, None
-        is_first, is_start = is_first or committed.step == 0, live.has_step(0)
-        owned = set() if self._context.verify_every else self._find_owned(registry)
-        line = rank_shards.find_difference(
-            registry, group, unused, owned, is_first=is_first, is_start=is_start, has_ddp=has_ddp
-        )
-        if line:
-            self._become_shards(line, unused)
-        elif owned.difference(live.placement.owned_names):
+        owned = self._find_owned(registry)
+        # With --verify-every, a later difference is a fault of the hardware, for the verifier.
+        if not (committed.step and self._context.verify_every):
+            unused, self._unused = self._unused, None
+            is_first, is_start = is_first or committed.step == 0, live.has_step(0)
+            flags = {"is_first": is_first, "is_start": is_start, "has_ddp": has_ddp}
+            if line := rank_shards.find_difference(registry, group, unused, owned, **flags):
+                self._become_shards(line, unused)
+                return
+        if owned.difference(live.placement.owned_names):
             self._set_owned(owned)
 
     def _compare_on_own_mesh(self, registry: ProtectedObjects, step: int) -> None:
@@ -365,6 +363,6 @@ def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
 
 def _unshardable(name: str) -> ConfigError:
     return ConfigError(
-        f"only some ranks have {name}, whose tensors could not be restored with diloco= or "
-        "--verify-every: keep and update it on all ranks"
+        f"only some ranks have {name}, whose tensors could not be restored with diloco=: keep and "
+        "update it on all ranks"
     )

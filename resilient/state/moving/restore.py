@@ -675,7 +675,7 @@ class Restoration:
             first = axes.first_of_group(rank)
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
-        is_shard = self._old.main.division is not StateDivision.WHOLE
+        is_shard = not self._old.is_whole
         state.restore(snapshot, data, generators_of, self._old.owned_names, is_shard=is_shard)
 
     def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:

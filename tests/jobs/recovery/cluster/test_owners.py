@@ -50,6 +50,17 @@ def test_a_module_of_rank_0_costs_no_step_and_no_further_copy(launch, tmp_path, 
     assert names == [{"model"}, {"module"}]
 
 
+def test_the_replicas_beside_objects_of_rank_0_are_verified(launch) -> None:
+    faults = "--inject=flip-bit:rank=2,step=5", "--inject=kill:rank=0,step=10"
+    options = "--verify-every=4", "--min-world-size=2", *faults
+    run = launch(*options, script=SCRIPT, arguments=("module", "best"), num_ranks=3).wait()
+    assert run.code == 0 and "is a shard" not in run.stderr, run.text()
+    assert "rank 2 had wrong values in " in run.stderr, run.text()
+    state = final_state(run.out)
+    assert state["steps"] == [*range(NUM_STEPS)], run.text()
+    assert (state["module"], state["best"]) == (NUM_STEPS, NUM_STEPS - 2), run.text()
+
+
 def test_a_large_value_of_rank_0_returns_with_the_node_after_it(launcher, etcd, tmp_path) -> None:
     arguments, options = ("hold", "module", "best"), ("--memory-checkpoint-every=1",)
     out = tmp_path / "out"
