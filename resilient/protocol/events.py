@@ -17,6 +17,7 @@ from resilient.protocol.model import (
     ErrorInfo,
     Fault,
     FaultKind,
+    Group,
     Machine,
     NodeResult,
     NodeStanding,
@@ -518,18 +519,22 @@ class Alike(Message, frozen=True):
     """The same event of many ranks of one generation.
 
     In a world of 8,000 ranks, each phase of a recovery brings 8,000 equal events. To handle them
-    one by one would take seconds. So the leader merges events that differ only in the worker.
+    one by one would take seconds. So the leader merges events that differ only in the worker, and
+    in the copies of the state.
 
     Attributes:
         event: the event of the first of these ranks.
         ranks: the ranks in the generation of the event.
+        groups: the copies that these ranks have reported. None: each has those of `event`.
     """
 
     event: MemberEvent
     ranks: Spans
+    groups: tuple[Group, ...] | None = None
 
     def __post_init__(self) -> None:
         check_spans(self.ranks)
+        check_spans(tuple(ranks for ranks, _ in self.groups or ()))
 
 
 Event = (

@@ -7,10 +7,12 @@ caller's monotonic clock.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, KeysView, Sequence
+from collections.abc import Iterable, Iterator, KeysView, Sequence
 from enum import Enum
 from functools import cached_property
+from itertools import accumulate
 from math import prod
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -30,10 +32,12 @@ from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
 from resilient.protocol.ranks import (
     MAX_RANKS,
     Ranks,
+    Span,
     Spans,
     check_spans,
     from_ranks,
     from_spans,
+    full,
     iterate,
     spans,
 )
@@ -751,6 +755,20 @@ class Plan(Struct, frozen=True, dict=True):
         runs = self._by_node.get(node, ())
         return tuple([rank for first, run in runs for rank in range(first, first + run.length)])
 
+    def by_node(self, ranks: Ranks) -> Iterator[tuple[str, Span]]:
+        """Yield these ranks of the plan in ascending spans, each of which is on one node."""
+        for first, last in spans(ranks & full(self.world_size)):
+            index = bisect_right(self._ends, first)
+            while first <= last:
+                end = min(self._ends[index], last + 1)
+                yield self.runs[index].node, (first, end - 1)
+                first, index = end, index + 1
+
+    @cached_property
+    def _ends(self) -> list[int]:
+        """For each run, the rank after its last one."""
+        return list(accumulate(run.length for run in self.runs))
+
     def rank_of(self, worker: Worker) -> int | None:
         """Return the rank of the worker in this plan, or None."""
         for first, run in self._by_node.get(worker.node, ()):
@@ -786,8 +804,10 @@ DISTANCES: dict[SourceName, int] = {
 """How far each place is from the training. All places beyond 0 have checkpoints."""
 
 
-class StateCopy(Struct, frozen=True):
+class StateCopy(Struct, frozen=True, omit_defaults=True):
     """The label of a copy of the state, or of one shard. It is the same in every place.
+
+    In a report, one label may stand for a run of shards whose labels are otherwise equal.
 
     Attributes:
         step, num_sections: see `Version`.
@@ -800,6 +820,9 @@ class StateCopy(Struct, frozen=True):
         sharding_id: identifies the sharding metadata (state/moving/sharding.py) that says which
             elements each shard has. Only shards with the same metadata make a complete state. 0:
             the job has no mesh, and the copy has the whole state. Other values are only compared.
+        length: the number of consecutive shards for which the label stands, from `shard` on.
+        is_spread: each rank of a `Group` has only its own one of these shards, in the order of the
+            ranks. Otherwise each of them has all.
     """
 
     step: int
@@ -809,10 +832,23 @@ class StateCopy(Struct, frozen=True):
     num_shards: int = 1
     sharding_id: int = 0
     num_sections: int = 0
+    length: int = 1
+    is_spread: bool = False
 
     @property
     def version(self) -> Version:
         return Version(self.step, self.num_sections)
+
+    @property
+    def shards(self) -> range:
+        """The shards for which the label stands. It is empty if the label is impossible."""
+        end = self.shard + self.length
+        return range(self.shard, end) if self.shard >= 0 and end <= self.num_shards else range(0)
+
+    def of_shard(self, shard: int) -> StateCopy:
+        """Return the label of one of the `shards`."""
+        is_same = self.length == 1 and not self.is_spread and shard == self.shard
+        return self if is_same else replace(self, shard=shard, length=1, is_spread=False)
 
     @property
     def is_live(self) -> bool:
@@ -844,6 +880,12 @@ class StateCopy(Struct, frozen=True):
 
 
 LABEL_WORDS = len(StateCopy(0).words)
+
+Copies: TypeAlias = tuple[StateCopy, ...]
+
+Group: TypeAlias = tuple[Span, Copies]
+"""Consecutive ranks with their copies of the state. A few groups describe a job of any size,
+because "each rank has its own shard of this version" is one label."""
 
 
 class WorkerReport(Struct, frozen=True):
@@ -1014,10 +1056,6 @@ class Config(Struct, frozen=True):
                 f"{self.interrupt_timeout_s:g} s, {self.kill_timeout_s:g} s and "
                 f"{self.rendezvous_timeout_s:g} s"
             )
-
-
-Group: TypeAlias = tuple[Ranks, tuple[StateCopy, ...]]
-"""A set of ranks that have the same copies of the state."""
 
 
 class WaitKind(Enum):

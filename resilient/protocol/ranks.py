@@ -16,8 +16,11 @@ from typing import TypeAlias
 Ranks: TypeAlias = int
 """A set of ranks. `a & b`, `a | b`, `a & ~b` are the set operations; 0 is the empty set."""
 
-Spans: TypeAlias = tuple[tuple[int, int], ...]
-"""A set of ranks in a message: its unbroken runs as (first, last), ascending."""
+Span: TypeAlias = tuple[int, int]
+"""Consecutive ranks as (first, last). Both ends are included."""
+
+Spans: TypeAlias = tuple[Span, ...]
+"""A set of ranks in a message: its unbroken runs, ascending."""
 
 MAX_RANKS = 2**20
 """No message has a higher rank, so invalid data cannot take all memory."""
@@ -62,26 +65,29 @@ def from_ranks(ranks: Iterable[int]) -> Ranks:
     return int(digits, 2)
 
 
-def from_spans(spans: Iterable[tuple[int, int]]) -> Ranks:
-    """Return the set of the ranks first..last of each span. Both ends are included."""
-    found = 0
-    for first, last in spans:
-        found |= full(last - first + 1) << first
-    return found
+def from_spans(spans: Iterable[Span]) -> Ranks:
+    """Return the set of the ranks of these spans, which may overlap and be in any order."""
+    listed = list(spans)
+    if len(listed) <= _FEW:
+        return union(full(last - first + 1) << first for first, last in listed)
+    digits = bytearray(b"0") * (max(last for _, last in listed) + 1)
+    for first, last in listed:
+        digits[first : last + 1] = b"1" * (last - first + 1)
+    return int(digits[::-1], 2)
 
 
 def spans(ranks: Ranks) -> Spans:
-    """Return the unbroken runs of the set as (first, last), ascending. This is the inverse of
-    `from_spans`."""
-    # The digit of rank 0 comes first; str.find is a fast search in memory.
-    digits = bin(ranks)[:1:-1]
+    """Return the unbroken runs of the set, ascending. This is the inverse of `from_spans`."""
+    lowest = max((ranks & -ranks).bit_length() - 1, 0)
+    # The digit of the lowest rank comes first; str.find is a fast search in memory.
+    digits = bin(ranks >> lowest)[:1:-1]
     found = []
     first = digits.find("1")
     while first >= 0:
         end = digits.find("0", first)
         if end < 0:
             end = len(digits)
-        found.append((first, end - 1))
+        found.append((lowest + first, lowest + end - 1))
         first = digits.find("1", end)
     return tuple(found)
 

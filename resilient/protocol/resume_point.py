@@ -12,51 +12,257 @@ call it again to find who gives which shard, because donors have moved some copi
 A job that returns to an older version makes the later versions a second time, perhaps with other
 bits. So the callers first leave out the copies that the job has given up. The leader asks
 `JobState.is_continued`, and a rank asks `ResumePoint.is_in`.
+
+The copies come as groups of ranks, with labels that stand for runs of shards. So a choice takes
+time for each group, and not for each shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from operator import attrgetter, sub
 from typing import NamedTuple, TypeAlias
 
-from resilient.protocol.model import Group, ResumeKind, ResumePoint, StateCopy, Version
-from resilient.protocol.ranks import Ranks, from_ranks, has, iterate, spans, union
+from msgspec.structs import replace
 
-_Shards: TypeAlias = dict[int, list[tuple[Ranks, StateCopy]]]
-"""The copies of each shard, with the ranks that have them."""
+from resilient.protocol.model import (
+    DISTANCES,
+    Copies,
+    Group,
+    ResumeKind,
+    ResumePoint,
+    StateCopy,
+    Version,
+)
+from resilient.protocol.ranks import Ranks, Span, from_ranks, from_spans, full, iterate, spans
+
+# ---------------------------------------------------------------- groups of ranks
+
+_kind_of = attrgetter("step", "source", "generation", "num_shards", "sharding_id", "num_sections")
+"""Returns the fields in which the labels of one run are equal."""
 
 
-class Choice(NamedTuple):
+def alone(rank: int, copies: Copies) -> Group:
+    """Return the group that has only this rank."""
+    return (rank, rank), copies
+
+
+def in_runs(copies: Iterable[StateCopy]) -> Copies:
+    """Return the labels of one holder, with a single label for each run of consecutive shards."""
+    by_kind: dict[object, dict[int, StateCopy]] = {}
+    for label in copies:
+        by_kind.setdefault(_kind_of(label), {})[label.shard] = label
+    return tuple(
+        replace(by_shard[first], length=last - first + 1)
+        for by_shard in by_kind.values()
+        for first, last in _runs(sorted(by_shard))
+    )
+
+
+def _runs(numbers: Sequence[int]) -> Iterator[Span]:
+    """Yield the unbroken runs of these ascending numbers."""
+    first = 0
+    for index, number in enumerate(numbers):
+        if index + 1 == len(numbers) or numbers[index + 1] != number + 1:
+            yield numbers[first], number
+            first = index + 1
+
+
+def groups_of(copies_by_rank: Iterable[tuple[int, Copies]]) -> list[Group]:
+    """Return few groups that describe the copies of these ranks.
+
+    A rank continues the group of the rank before it, if each of its labels has the same shard as
+    there, or the next one.
+
+    Args:
+        copies_by_rank: in the order of the ranks. Each label stands for one shard.
+    """
+    groups: list[tuple[int, int, Copies, list[int]]] = []  # each with the strides of its shards
+    last_kinds, last_shards = list[object](), list[int]()
+    for rank, copies in copies_by_rank:
+        kinds, shards = list[object](map(_kind_of, copies)), [label.shard for label in copies]
+        strides = list(map(sub, shards, last_shards))
+        first, last, labels, usual = groups[-1] if groups else (0, -2, (), [])
+        is_regular = strides == usual if first < last else {*strides} <= {0, 1}
+        if rank == last + 1 and kinds == last_kinds and is_regular:
+            groups[-1] = first, rank, labels, strides
+        elif copies:
+            groups.append((rank, rank, copies, [0] * len(copies)))
+        last_kinds, last_shards = kinds, shards
+    return [
+        ((first, last), _spread(labels, strides, last - first + 1))
+        for first, last, labels, strides in groups
+    ]
+
+
+def _spread(copies: Copies, strides: Sequence[int], num_ranks: int) -> Copies:
+    pairs = zip(copies, strides, strict=True)
+    return tuple(replace(one, length=num_ranks, is_spread=True) if up else one for one, up in pairs)
+
+
+def _part(group: Group, first: int, last: int) -> Group:
+    """Return the group of these ranks, which must be among those of the given one."""
+    (begin, _), copies = group
+    part = {"length": last - first + 1, "is_spread": first < last}
+    return (first, last), tuple(
+        replace(label, shard=label.shard + first - begin, **part) if label.is_spread else label
+        for label in copies
+    )
+
+
+def _last_rank(group: Group) -> int:
+    return group[0][1]
+
+
+def copies_of(groups: Sequence[Group], ranks: Span) -> Copies:
+    """Return the copies that these ranks have together. The groups must be ascending, and must not
+    overlap."""
+    (first, last), found = ranks, list[StateCopy]()
+    for index in range(bisect_left(groups, first, key=_last_rank), len(groups)):
+        (begin, end), copies = groups[index]
+        if begin > last:
+            break
+        low, high = max(first, begin), min(last, end)
+        found += [
+            replace(one, shard=one.shard + low - begin, length=high - low + 1, is_spread=False)
+            if one.is_spread
+            else one
+            for one in copies
+        ]
+    return tuple(found)
+
+
+def without_ranks(groups: Sequence[Group], ranks: Ranks) -> list[Group]:
+    """Return the groups without these ranks. They must be ascending, and must not overlap."""
+    found = list(groups)
+    for first, last in spans(ranks) if found else ():
+        begin = end = bisect_left(found, first, key=_last_rank)
+        while end < len(found) and found[end][0][0] <= last:
+            end += 1
+        rest = []
+        if begin < end and (lowest := found[begin][0][0]) < first:
+            rest.append(_part(found[begin], lowest, first - 1))
+        if begin < end and (highest := found[end - 1][0][1]) > last:
+            rest.append(_part(found[end - 1], last + 1, highest))
+        found[begin:end] = rest
+    return found
+
+
+def with_groups(groups: Sequence[Group], new: Iterable[Group]) -> list[Group]:
+    """Return the groups with further ones, all ascending. Equal neighbours become one group."""
+    found = list(groups)
+    for (first, last), copies in new:
+        begin = end = bisect_left(found, first, key=_last_rank)
+        if not any(label.is_spread for label in copies):
+            if begin and (found[begin - 1][0][1], found[begin - 1][1]) == (first - 1, copies):
+                begin -= 1
+                first = found[begin][0][0]
+            if end < len(found) and (found[end][0][0], found[end][1]) == (last + 1, copies):
+                last = found[end][0][1]
+                end += 1
+        found[begin:end] = [((first, last), copies)]
+    return found
+
+
+def only_ranks(groups: Sequence[Group], ranks: Ranks) -> list[Group]:
+    """Return the groups with only these ranks. They must be ascending, and must not overlap."""
+    return without_ranks(groups, full(_last_rank(groups[-1]) + 1) & ~ranks) if groups else []
+
+
+def renumbered(groups: Iterable[Group], new_ranks: Sequence[int | None]) -> list[Group]:
+    """Return the groups with the new number of each rank. Ranks without one are left out."""
+    found = []
+    for group in groups:
+        (first, last), _ = group
+        for old in range(first, last + 1):
+            new = new_ranks[old]
+            if new is None or old == last or new_ranks[old + 1] != new + 1:
+                if new is not None:
+                    found.append(((new - old + first, new), _part(group, first, old)[1]))
+                first = old + 1
+    return found
+
+
+# ---------------------------------------------------------------- the choice
+
+_Labels: TypeAlias = list[tuple[Span, StateCopy]]
+"""Labels, each with the ranks of its group."""
+
+
+@dataclass(frozen=True)
+class Choice:
     """A whole version, and the copies from which it can be had.
 
     Attributes:
         sharding_id: see `StateCopy`.
         distance: that of the farthest place that is needed; see DISTANCES.
-        copies: all copies of the version up to this distance.
+        labels: all copies of the version up to this distance.
     """
 
     version: Version
+    num_shards: int
     sharding_id: int
     distance: int
-    copies: _Shards
+    labels: _Labels
 
     @property
     def step(self) -> int:
         return self.version.step
 
-    def holders(self) -> Mapping[int, Ranks]:
-        """Return the ranks that have each shard."""
-        return {shard: union(ranks for ranks, _ in its) for shard, its in self.copies.items()}
+    @property
+    def sources(self) -> Ranks:
+        """The ranks that have any of the shards."""
+        return from_spans(ranks for ranks, _ in self.labels)
+
+    def holders(self, unless_up_to: int = -1) -> Mapping[int, Sequence[int]]:
+        """Return the ranks that have each shard. Both the shards and the ranks are ascending.
+
+        Args:
+            unless_up_to: a shard is left out if a rank up to this one has it.
+        """
+        groups = ((ranks, (label,)) for ranks, label in self.labels if ranks[0] <= unless_up_to)
+        low = (_part(group, group[0][0], min(group[0][1], unless_up_to)) for group in groups)
+        lacking = full(self.num_shards) & ~_shards_in(label for _, (label,) in low)
+        by_shard = _by_shard([pair for pair in self.labels if pair[0][1] > unless_up_to])
+        return {
+            shard: sorted({rank for ranks, _ in by_shard[shard] for rank in ranks})
+            for shard in iterate(lacking)
+        }
 
     def copy_of(self, shard: int, rank: int) -> StateCopy:
         """Return the copy that one of the `holders` of a shard gives."""
-        return max((its for ranks, its in self.copies[shard] if has(ranks, rank)), key=_preference)
+        labels = (label for ranks, label in self._by_shard[shard] if rank in ranks)
+        return max(labels, key=_preference).of_shard(shard)
 
     def givers(self, shard: int) -> dict[int, StateCopy]:
         """Return the ranks that give a shard in a restore, ascending, with their copies."""
-        copies = sorted(self.copies[shard], key=lambda pair: _preference(pair[1]))
-        best = [(ranks, its) for ranks, its in copies if its.distance == copies[-1][1].distance]
-        return dict(sorted({rank: its for ranks, its in best for rank in iterate(ranks)}.items()))
+        copies = self._by_shard[shard]
+        if len(copies) == 1:
+            return dict.fromkeys(copies[0][0], copies[0][1].of_shard(shard))
+        copies = sorted(copies, key=lambda pair: _preference(pair[1]))
+        found: dict[int, StateCopy] = {}
+        for ranks, label in copies:
+            if label.distance == copies[-1][1].distance:
+                found |= dict.fromkeys(ranks, label.of_shard(shard))
+        return dict(sorted(found.items()))
+
+    @cached_property
+    def _by_shard(self) -> dict[int, list[tuple[range, StateCopy]]]:
+        return _by_shard(self.labels)
+
+
+def _by_shard(labels: _Labels) -> dict[int, list[tuple[range, StateCopy]]]:
+    """Return the holders of each shard, with the labels of their groups."""
+    found: dict[int, list[tuple[range, StateCopy]]] = {}
+    for (first, last), label in labels:
+        of_all = range(first, last + 1), label
+        for rank, shard in enumerate(label.shards, first):
+            pair = (range(rank, rank + 1), label) if label.is_spread else of_all
+            found.setdefault(shard, []).append(pair)
+    return found
 
 
 def _preference(state_copy: StateCopy) -> tuple[int, bool, int]:
@@ -75,16 +281,17 @@ def choose_copies(held: Iterable[Group]) -> Choice | None:
     If the version is equally near in several shardings, the one with the fewest shards is taken.
     The result does not depend on the order of the copies.
     """
-    whole = {key: shards for key, shards in _by_version(held).items() if _is_whole(key, shards)}
-    if not whole:
+    newest: list[tuple[int, _Key]] = []
+    there = _by_version(held)
+    for key in sorted(there, reverse=True):
+        if newest and key.version < newest[0][1].version:
+            break
+        if (distance := _reach(key, there[key])) is not None:
+            newest.append((distance, key))
+    if not newest:
         return None
-    newest = max(key.version for key in whole)
-    distance, key = min((_reach(its), key) for key, its in whole.items() if key.version == newest)
-    near = {
-        shard: [pair for pair in copies if pair[1].distance <= distance]
-        for shard, copies in sorted(whole[key].items())
-    }
-    return Choice(newest, key.sharding_id, distance, near)
+    distance, key = min(newest)
+    return Choice(*key, distance, [pair for pair in there[key] if pair[1].distance <= distance])
 
 
 class _Key(NamedTuple):
@@ -95,27 +302,34 @@ class _Key(NamedTuple):
     sharding_id: int
 
 
-def _by_version(held: Iterable[Group]) -> dict[_Key, _Shards]:
+def _by_version(held: Iterable[Group]) -> dict[_Key, _Labels]:
     """Return the copies that belong together."""
-    found: dict[tuple[int, int, int, int], _Shards] = {}  # plain tuples are much faster to make
+    found: dict[tuple[int, int, int, int], _Labels] = {}  # plain tuples are much faster to make
     for ranks, state_copies in held:
-        for its in state_copies:
-            if 0 <= its.shard < its.num_shards:
-                key = its.step, its.num_sections, its.num_shards, its.sharding_id
-                found.setdefault(key, {}).setdefault(its.shard, []).append((ranks, its))
-    return {_Key(Version(*key[:2]), *key[2:]): shards for key, shards in found.items()}
+        for label in state_copies:
+            if 0 <= label.shard < label.shard + label.length <= label.num_shards:
+                key = label.step, label.num_sections, label.num_shards, label.sharding_id
+                found.setdefault(key, []).append((ranks, label))
+    return {_Key(Version(*key[:2]), *key[2:]): labels for key, labels in found.items()}
 
 
-def _is_whole(key: _Key, shards: _Shards) -> bool:
+def _shards_in(labels: Iterable[StateCopy]) -> Ranks:
+    """Return the set of the shards for which these labels stand."""
+    return from_spans({(label.shard, label.shard + label.length - 1) for label in labels})
+
+
+def _reach(key: _Key, labels: _Labels) -> int | None:
+    """Return the smallest distance within which each shard has a copy. None: it is not whole."""
     # A section that is only prepared may have failed on another rank. Any other copy of its version
     # shows that all ranks have voted for the section.
-    sources = (its.source for copies in shards.values() for _, its in copies)
-    return len(shards) == key.num_shards and any(source != "prepared" for source in sources)
-
-
-def _reach(shards: _Shards) -> int:
-    """Return the smallest distance within which each shard has a copy."""
-    return max(min(its.distance for _, its in copies) for copies in shards.values())
+    sources = {label.source for _, label in labels}
+    if sources == {"prepared"} or sum(label.length for _, label in labels) < key.num_shards:
+        return None
+    for distance in sorted({DISTANCES[source] for source in sources}):
+        near = (label for _, label in labels if DISTANCES[label.source] <= distance)
+        if _shards_in(near) == full(key.num_shards):
+            return distance
+    return None
 
 
 def newest_step(held: Iterable[Group]) -> int:
@@ -130,8 +344,7 @@ def newest_resume_point(
     """Return the newest step from which the job can continue, and the ranks that have its state.
 
     Args:
-        held: groups of ranks of the next generation that have the same copies. A rank without a
-            copy is in no group.
+        held: the copies that the ranks of the next generation have.
         committed_step: the newest step that any rank is known to have committed. This rank may be
             dead.
         persisted_step: the step of the newest complete checkpoint on disk, or None.
@@ -147,7 +360,7 @@ def newest_resume_point(
         return ResumePoint(
             ResumeKind.MEMORY,
             newest.step,
-            spans(union(newest.holders().values())),
+            spans(newest.sources),
             sharding_id=newest.sharding_id,
             num_sections=newest.version.num_sections,
         )
@@ -170,14 +383,10 @@ def lost_shards(held: Iterable[Group]) -> tuple[tuple[int, ...], int]:
     if not there:
         return (), 1
     key = max(there, key=lambda its: (its.version, -its.num_shards, -its.sharding_id))
-    found = there[key].keys()
-    anywhere = set(found)
-    for other, shards in there.items():
-        if (other.sharding_id, other.num_shards) == (key.sharding_id, key.num_shards):
-            anywhere.update(shards)
-    every = range(key.num_shards)
-    lost = [shard for shard in every if shard not in anywhere]
-    return tuple(lost or [shard for shard in every if shard not in found]), key.num_shards
+    alike = (other for other in there if other[1:] == key[1:])
+    anywhere = _shards_in(label for other in alike for _, label in there[other])
+    found, every = _shards_in(label for _, label in there[key]), full(key.num_shards)
+    return tuple(iterate(every & ~anywhere or every & ~found)), key.num_shards
 
 
 def lost_text(lost: Sequence[int], num_shards: int, where: str = "") -> str:

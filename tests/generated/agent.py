@@ -26,8 +26,7 @@ from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
-from resilient.protocol.ranks import bit, full
-from resilient.protocol.resume_point import choose_copies, newest_resume_point
+from resilient.protocol.resume_point import alone, choose_copies, in_runs, newest_resume_point
 from resilient.resolver import without_name_servers
 from tests.components.state.writing import writer_of
 from tests.generated.grammar import Script, text_of
@@ -186,13 +185,13 @@ class ScriptRun:
     def _resume_point(self, ranks: list[Life]) -> ResumePoint:
         """Return the newest step that the node has. A job without one begins again."""
         of_node = [*self._memory.checkpoints(), *self._arenas.orphans().values()]
-        held = [(full(len(ranks)), tuple(copy.label for copy in of_node))]
+        held = [((0, len(ranks) - 1), in_runs(copy.label for copy in of_node))]
         for rank, life in enumerate(ranks):
             copies = report.state_copies if (report := life.last(REPORTS)) else ()
-            held.append((bit(rank), tuple(copy.of(self._generation) for copy in copies)))
+            held.append(alone(rank, tuple(copy.of(self._generation) for copy in copies)))
         choice, self._seen.source = choose_copies(held), "beginning"
         if choice is not None:
-            labels = [label for copies in choice.copies.values() for _, label in copies]
+            labels = [label for _, label in choice.labels]
             self._seen.source = max(labels, key=lambda label: label.distance).source
         return newest_resume_point(held, committed_step=0, persisted_step=None) or BEGINNING
 

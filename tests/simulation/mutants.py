@@ -29,6 +29,7 @@ from resilient.protocol import resume_point as resume_points
 from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import (
     BadCheckpoint,
+    Copies,
     Group,
     Outcome,
     Phase,
@@ -40,7 +41,7 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import Ranks, from_ranks, iterate, spans
+from resilient.protocol.ranks import Ranks, from_spans, spans
 from resilient_run.decisions import updates
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
@@ -556,8 +557,7 @@ def takes_everybody_for_a_source(
     resume_point = right(groups, **known)
     if resume_point is None or not resume_point.source_ranks:
         return resume_point
-    ranks = sorted({rank for group, what in groups if what for rank in iterate(group)})
-    return replace(resume_point, sources=spans(from_ranks(ranks)))
+    return replace(resume_point, sources=spans(from_spans(ranks for ranks, what in groups if what)))
 
 
 @mistake((JobState, "is_continued"), seed=77)
@@ -692,7 +692,7 @@ def forgets_the_memory_checkpoints(right: _InMemory, state: JobState, chosen: Me
 @mistake((next_members, "memory_checkpoints_for"), seed=23, memory_steps=4)
 def reads_the_memory_of_another_node(right: _InMemory, state: JobState, chosen: Membership) -> Any:
     """Rank 0 is asked to read a memory checkpoint that only another node has."""
-    return [(1, held) for _, held in right(state, chosen)]
+    return [((0, 0), held) for _, held in right(state, chosen)]
 
 
 @mistake((next_members, "memory_checkpoints_for"), seed=297, memory_steps=4)
@@ -714,7 +714,7 @@ def mixes_steps(right: Callable[..., Any], held: Iterator[Group], **keywords: An
     there = right(held, **keywords)
     for new, old in permutations(there, 2):
         if old.sharding_id == new.sharding_id and old.version < new.version:
-            there[new] = there[old] | there[new]
+            there[new] = there[old] + there[new]
     return there
 
 
@@ -724,8 +724,7 @@ def mixes_shardings(right: Callable[..., Any], held: Iterator[Group], **keywords
     there = right(held, **keywords)
     for one, other in permutations(there, 2):
         if one.version == other.version:
-            fitting = {i: ranks for i, ranks in there[other].items() if i < one.num_shards}
-            there[one] = fitting | there[one]
+            there[one] += [pair for pair in there[other] if pair[1].shards.stop <= one.num_shards]
     return there
 
 
@@ -742,10 +741,11 @@ def forgets_the_peer_checkpoints(
     plan = draft.state.plan
     assert plan is not None
     kept = (
-        its
-        for its in event.state_copies
-        if (its.generation, its.num_shards) != (plan.generation, plan.world_size)
-        or its.shard in plan.ranks_on(event.node)
+        label.of_shard(shard)
+        for label in event.state_copies
+        for shard in label.shards
+        if (label.generation, label.num_shards) != (plan.generation, plan.world_size)
+        or shard in plan.ranks_on(event.node)
     )
     right(draft, replace(event, state_copies=tuple(kept)))
 
@@ -759,7 +759,7 @@ def mixes_sections(right: Callable[..., Any], held: Iterator[Group]) -> Any:
     there = right(held)
     for new, old in permutations(there, 2):
         if new == old._replace(version=(old.version.step, old.version.num_sections + 1)):
-            there[new] = there[old] | there[new]
+            there[new] = there[old] + there[new]
     return there
 
 
@@ -1017,12 +1017,16 @@ def ignores_arenas(right: Callable[..., bool], state: JobState, copy: StateCopy)
 
 
 @mistake((leader._Turn, "decide"), seed=4, family="arenas")
-def keeps_a_wrong_arena(right: Callable[..., None], turn: Any, event: Any) -> None:
+def keeps_a_wrong_arena(right: Callable[..., None], turn: Any, event: Any, **more: bool) -> None:
     """The leader does not hear that a node has only lost a copy."""
+
+    def each(runs: Copies) -> set[StateCopy]:
+        return {run.of_shard(shard) for run in runs for shard in run.shards}
+
     known = turn.state.job.in_memory
     is_report = isinstance(event, ev.CheckpointsInMemory)
-    if not (is_report and set(event.state_copies) < set(known.get(event.node, ()))):
-        right(turn, event)
+    if not (is_report and each(event.state_copies) < each(known.get(event.node, ()))):
+        right(turn, event, **more)
 
 
 # ---------------------------------------------------------------- resilient drain

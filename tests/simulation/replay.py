@@ -117,7 +117,7 @@ def replay(journal: Journal) -> dict[int, str]:
         if isinstance(event, TookOver | InBucket | GaveUp):
             continue
         try:
-            decision = coordinator.step(state, event, record.now_s)
+            decision = coordinator.step(state, event, record.now_s, has_more=record.has_more)
         except Exception as error:  # an error on a real job is the most important difference
             today = f"today: raised an error\n    {type(error).__name__}: {error}"
         else:

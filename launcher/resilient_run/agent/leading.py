@@ -6,13 +6,18 @@ other. Every decision goes into the journal.
 
 Changes that arrive together are handled together. So the same report of a thousand ranks becomes a
 single event.
+
+A decision about thousands of nodes can take seconds. So a large job decides in a thread, while the
+event loop renews the lease and answers pings. The events that come meanwhile wait in their order.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from functools import partial
 from typing import Any
 
 from resilient.errors import (
@@ -34,6 +39,9 @@ from resilient_run.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, St
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
 OnTakeOver = Callable[[JobState, failover.FailoverInputs, float], None]
+
+MAX_NODES_IN_LOOP = 64
+"""Up to this number of nodes, a decision is so short that a thread would only delay it."""
 
 
 class Leading:
@@ -74,6 +82,8 @@ class Leading:
         self._found_slow, self._stopped, self._fail = found_slow, stopped, fail
         self._tasks: set[asyncio.Task[None]] = set()
         self._new_changes: list[ch.Change] = []
+        self._waiting: deque[leader.LeaderEvent] = deque()
+        self._is_deciding = False  # in a thread
         self._wake: asyncio.TimerHandle | None = None
         self._is_over = False
 
@@ -122,16 +132,46 @@ class Leading:
             self.feed(leader.WriteRefused(str(error)))
 
     def _handle_changes(self) -> None:
-        changes, self._new_changes = self._new_changes, []
-        self.feed(leader.ChangeBatch(tuple(changes)))
+        if self._new_changes and not self._is_deciding:
+            changes, self._new_changes = self._new_changes, []
+            self.feed(leader.ChangeBatch(tuple(changes)))
 
     def feed(self, event: leader.LeaderEvent) -> None:
         """Handle one event, and carry out the effects of the decision."""
         if self._is_over:
             return
+        if self._is_deciding:
+            self._waiting.append(event)
+        elif len(self.state.nodes) <= MAX_NODES_IN_LOOP:
+            self._decide(event)
+        else:
+            self._waiting.append(event)
+            self._is_deciding = True
+            self._spawn(self._decide_in_thread())
+
+    def stop_after(self, events: Iterable[ev.Event]) -> None:
+        """Decide these last events of this agent at once, for the journal, and stop."""
+        for event in events:
+            if not self._is_over:
+                self._decide(leader.Local(event))
+        self.stop()
+
+    def _decide(self, event: leader.LeaderEvent) -> None:
         now_s = time.monotonic()
+        self._carry_out(leader.step(self.state, event, now_s), now_s)
+
+    async def _decide_in_thread(self) -> None:
+        while self._waiting and not self._is_over:
+            now_s, step = (
+                time.monotonic(),
+                partial(leader.step, self.state, self._waiting.popleft()),
+            )
+            self._carry_out(await asyncio.to_thread(step, now_s), now_s)
+        self._is_deciding = False
+        self._handle_changes()
+
+    def _carry_out(self, decision: leader.LeaderDecision, now_s: float) -> None:
         before = self.state.job
-        decision = leader.step(self.state, event, now_s)
         self.state = decision.state
         if decision.took_over is not None:
             before, inputs = decision.took_over

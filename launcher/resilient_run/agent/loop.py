@@ -52,8 +52,8 @@ from resilient_run.agent.stores import Stores
 from resilient_run.agent.updates import UpdateRequests
 from resilient_run.checkpoints.lock import claim
 from resilient_run.checkpoints.upload import CheckpointCopies
-from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
@@ -567,9 +567,7 @@ class Agent:
         if self.leading is not None:
             if self.pool.plan is not None:  # otherwise `_tell_end` prints the reason
                 self.console.say(reason)
-            for exited in (*unread, *self.pool.ends(reason)):
-                self.leading.feed(leader.Local(exited))
-            self.leading.stop()  # these decisions are only for the journal
+            self.leading.stop_after([*unread, *self.pool.ends(reason)])
             if end.outcome not in SUCCESSFUL:
                 self.journal.add_giving_up(time.monotonic(), reason, Outcome.UNRECOVERABLE)
 

@@ -8,7 +8,7 @@ is fast in a large world. A single worker is looked up by name, whether it has a
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from resilient.protocol.events import Effect
 from resilient.protocol.model import (
     Fault,
     FaultKind,
+    Group,
     Member,
     Phase,
     Slot,
@@ -29,6 +30,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, has, iterate
+from resilient.protocol.resume_point import alone
 from resilient_run.decisions.state import JobState, Roster, WorkerState
 
 _Value = TypeVar("_Value")
@@ -96,9 +98,9 @@ class DecisionDraft:
 
     # ---------------------------------------------------------------- members, as sets of ranks
 
-    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> None:
+    def put(self, ranks: Ranks, status: Status, groups: Sequence[Group] = ()) -> None:
         """Set the status of these ranks, and the copies of the state that they have."""
-        self.set(roster=self.state.roster.put(ranks, status, state_copies))
+        self.set(roster=self.state.roster.put(ranks, status, groups))
 
     def inside(self) -> Ranks:
         """Return the living ranks that have not left the current generation."""
@@ -138,8 +140,7 @@ class DecisionDraft:
             unranked = self.own_unranked()
             unranked[worker] = replace(unranked[worker], **changes)
         else:
-            status = changes.pop("status")
-            self.put(bit(rank), status, **changes)
+            self.put(bit(rank), changes["status"], [alone(rank, changes.get("state_copies", ()))])
 
     def drop(self, workers: Iterable[Worker]) -> None:
         """Remove these workers, because their processes have ended."""

@@ -11,7 +11,7 @@ are in seconds of the leader's monotonic clock.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -52,7 +52,8 @@ from resilient.protocol.model import (
     WorkerReport,
     stop_reason,
 )
-from resilient.protocol.ranks import Ranks, Spans, from_ranks, has, iterate, show
+from resilient.protocol.ranks import Ranks, Spans, from_spans, has, iterate, show
+from resilient.protocol.resume_point import copies_of, only_ranks, with_groups, without_ranks
 
 
 class WorkerState(Struct, frozen=True):
@@ -100,8 +101,8 @@ class Roster(Struct, frozen=True):
     Attributes:
         killed: living ranks that were sent SIGKILL.
         lost: ranks whose node has left the job. Their process and their slot are gone.
-        state_copies: the copies that ranks reported when they left the generation. A rank is in at
-            most one of the groups, and in none if it has no copy or is still inside.
+        state_copies: the copies that ranks reported when they left the generation, ascending. A
+            rank is in at most one of the groups, and in none if it has no copy or is still inside.
     """
 
     starting: Ranks = 0
@@ -139,18 +140,18 @@ class Roster(Struct, frozen=True):
         return next((status for status in Status if has(self.of(status), rank)), None)
 
     def state_copies_of(self, rank: int) -> tuple[StateCopy, ...]:
-        return next((held for ranks, held in self.state_copies if has(ranks, rank)), ())
+        return copies_of(self.state_copies, (rank, rank))
 
-    def put(self, ranks: Ranks, status: Status, state_copies: tuple[StateCopy, ...] = ()) -> Roster:
-        """Set the status of these ranks, and the copies that they have."""
+    def put(self, ranks: Ranks, status: Status, groups: Sequence[Group] = ()) -> Roster:
+        """Set the status of these ranks, and the copies that they have.
+
+        Args:
+            groups: ascending. Ranks that are not among `ranks` are ignored.
+        """
         rest = self._before(ranks)
-        groups = rest.state_copies
-        if state_copies and ranks:
-            same = next((held for held, what in groups if what == state_copies), 0)
-            others = (group for group in groups if group[1] != state_copies)
-            groups = (*others, (same | ranks, state_copies))
         changes = {status.value: rest.of(status) | ranks}
-        return replace(rest, state_copies=groups, **changes)
+        new = only_ranks([group for group in groups if group[1]], ranks)
+        return replace(rest, state_copies=tuple(with_groups(rest.state_copies, new)), **changes)
 
     def without(self, ranks: Ranks) -> Roster:
         """Remove these ranks, because their processes have ended."""
@@ -159,18 +160,17 @@ class Roster(Struct, frozen=True):
     def _before(self, ranks: Ranks) -> Roster:
         """Remove these ranks from all statuses and from all groups of copies."""
         others = ~ranks
-        groups = ((held & others, what) for held, what in self.state_copies)
         return replace(
             self,
             **{status.value: self.of(status) & others for status in Status},
-            state_copies=tuple(group for group in groups if group[0]),
+            state_copies=tuple(without_ranks(self.state_copies, ranks)),
         )
 
     def __repr__(self) -> str:
         sets = {status.value: self.of(status) for status in Status}
         sets |= {"killed": self.killed, "lost": self.lost}
         shown = [f"{name}={show(ranks)}" for name, ranks in sets.items() if ranks]
-        shown += [f"{show(ranks)} hold {held}" for ranks, held in self.state_copies]
+        shown += [f"{show(from_spans([ranks]))} hold {held}" for ranks, held in self.state_copies]
         return f"Roster({'; '.join(shown)})"
 
 
@@ -678,8 +678,7 @@ class JobState(Durable, frozen=True):
         """Return the copies that waiting ranks have reported. Ranks that were killed are left
         out."""
         roster = self.roster
-        waiting = roster.waiting & ~roster.killed
-        return [(ranks & waiting, what) for ranks, what in roster.state_copies if ranks & waiting]
+        return only_ranks(roster.state_copies, roster.waiting & ~roster.killed)
 
     @property
     def barred_nodes(self) -> frozenset[str]:
@@ -741,12 +740,13 @@ class JobState(Durable, frozen=True):
 
     def may_hold(self, node: str) -> bool:
         """Return whether the memory or a worker of the node has a copy, or may still report one."""
-        ranks = from_ranks(self.plan.ranks_on(node)) if self.plan else 0
+        ranks, roster = self.plan.ranks_on(node) if self.plan else (), self.roster
+        waiting = roster.waiting & ~roster.killed
         unranked = (known for worker, known in self.unranked.items() if worker.node == node)
         return (
             bool(self.memory_of(node))
             or any(known.may_hold for known in unranked)
-            or any(ranks & holders for holders, _ in self.held())
+            or any(has(waiting, rank) and roster.state_copies_of(rank) for rank in ranks)
         )
 
     def member_state(self, rank: int) -> WorkerState | None:
@@ -782,6 +782,7 @@ class Decision(NamedTuple):
         faults: the faults that this step has noted.
         cause: the root cause, if this step has chosen it or has learned more about it.
         wait: what the job waits for from now on, if this step has changed it.
+        has_more: the step has left its transitions to the next one; see `coordinator.step`.
     """
 
     state: JobState
@@ -791,3 +792,4 @@ class Decision(NamedTuple):
     faults: tuple[Fault, ...] = ()
     cause: Fault | None = None
     wait: Wait | None = None
+    has_more: bool = False

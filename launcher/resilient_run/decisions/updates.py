@@ -51,8 +51,7 @@ from resilient.protocol.model import (
     Wait,
     WaitKind,
 )
-from resilient.protocol.ranks import bit
-from resilient.protocol.resume_point import choose_copies
+from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import explain, outage_among, root_cause
 from resilient_run.decisions.job.ending import has_finished
@@ -406,7 +405,7 @@ def _is_kept(state: JobState, plan: Plan) -> bool:
     point = plan.resume_point
     copies = (copy for node in plan.nodes for copy in state.memory_of(node))
     kept = tuple(copy for copy in copies if copy.distance and point.is_in(copy))
-    return point.step == state.update.step and choose_copies([(bit(0), kept)]) is not None
+    return point.step == state.update.step and choose_copies([alone(0, kept)]) is not None
 
 
 def _with_probation(plan: Plan, update: Update) -> Plan:

@@ -104,10 +104,11 @@ class Record(Struct, frozen=True, omit_defaults=True):
     faults: tuple[Fault, ...] = ()
     cause: Fault | None = None
     wait: Wait | None = None
+    has_more: bool = False
 
     @classmethod
     def of(cls, now_s: float, event: Event, decision: Decision) -> Record:
-        facts = decision.faults, decision.cause, decision.wait
+        facts = decision.faults, decision.cause, decision.wait, decision.has_more
         return cls(now_s, event, decision.state.phase, decision.effects, decision.reason, *facts)
 
 

@@ -45,6 +45,7 @@ from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
+from resilient.protocol.resume_point import in_runs
 from resilient.protocol.startup import CODE_VERSION
 from resilient_run.checkpoints.writer import WriterProcess
 from resilient_run.decisions.cluster import node_messages as nm
@@ -937,8 +938,7 @@ class WorkerPool:
         found = self._memory.checkpoints()
         if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
             found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
-        state_copies = tuple(its.label for its in found)
-        state_copies += tuple(its.label for its in self._arenas.orphans().values())
+        state_copies = in_runs(its.label for its in (*found, *self._arenas.orphans().values()))
         if state_copies != self._reported_checkpoints:
             self._reported_checkpoints = state_copies
             self._see(ev.CheckpointsInMemory(self.options.node, state_copies))

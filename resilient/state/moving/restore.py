@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
+from itertools import starmap
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
@@ -29,8 +30,7 @@ from resilient.code import comparison
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, StateCopy
-from resilient.protocol.ranks import from_ranks
-from resilient.protocol.resume_point import choose_copies, lost_shards, lost_text
+from resilient.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
@@ -560,11 +560,8 @@ class Restoration:
 
     def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
         """Return the ranks that give each shard, with the labels of their copies."""
-        having: dict[tuple[Any, ...], list[int]] = {}
-        for rank, report in enumerate(self._reports):
-            for fields in report.labels:
-                having.setdefault(fields, []).append(rank)
-        held = [(from_ranks(ranks), (StateCopy(*fields),)) for fields, ranks in having.items()]
+        labels = (starmap(StateCopy, report.labels) for report in self._reports)
+        held = groups_of(enumerate(map(tuple, labels)))
         if not held:
             raise CheckpointMissing(
                 f"the state of step {step} was written after its commit. If the train function has "
@@ -578,10 +575,10 @@ class Restoration:
         wanting = self.shard_map.holders
         chosen = {
             shard: with_one_reader(choice.givers(shard), wanting.get(shard, ()))
-            for shard in choice.copies
+            for shard in range(choice.num_shards)
         }
-        labels = (label for givers in chosen.values() for label in givers.values())
-        self.reads_arena = any(its.source == "arena" for its in labels)
+        given = (label for givers in chosen.values() for label in givers.values())
+        self.reads_arena = any(label.source == "arena" for label in given)
         return chosen
 
     def _copy(self, parts: Mapping[int, Part], need: Need, memory: Memory) -> dict[int, Part]:

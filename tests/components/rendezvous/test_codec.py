@@ -27,6 +27,7 @@ from resilient.protocol.model import (
     ResumeKind,
     ResumePoint,
     Slot,
+    StateCopy,
     Version,
     Worker,
     runs_of,
@@ -179,7 +180,11 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
     if hint in known:
         return known[hint]
     if hint is ev.Alike:
-        return st.builds(ev.Alike, _any(ev.MemberEvent), _spans)
+        copies = st.tuples(_any(StateCopy))
+        groups = _spans.flatmap(
+            lambda spans: st.tuples(*(st.tuples(st.just(s), copies) for s in spans))
+        )
+        return st.builds(ev.Alike, _any(ev.MemberEvent), _spans, st.none() | groups)
     if origin in (Union, types.UnionType):
         return st.one_of(*map(_any, args))
     if origin is tuple and args[-1] is not ...:

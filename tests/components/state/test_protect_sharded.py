@@ -20,8 +20,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.ranks import bit
-from resilient.protocol.resume_point import newest_resume_point
+from resilient.protocol.resume_point import alone, newest_resume_point
 from resilient.state.moving import restore, shard_checks
 from resilient.state.moving.shard_checks import check_restored, difference_of
 from resilient.state.protect import Protected
@@ -77,7 +76,7 @@ class Entries:
         """The newest step of which the ranks have every shard, as the coordinator finds it."""
         told: list[tuple[StateCopy, ...]] = [(), ()]
         dist.all_gather_object(told, self.state.state_copies())
-        held = [(bit(rank), its) for rank, its in enumerate(told)]
+        held = [alone(rank, its) for rank, its in enumerate(told)]
         return newest_resume_point(held, committed_step=1, persisted_step=None)
 
 

@@ -30,8 +30,7 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import bit
-from resilient.protocol.resume_point import choose_copies
+from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
@@ -270,11 +269,12 @@ class Checks:
             found = process.readable().items()
             # The plan ends a prepared section of its version.
             readable.append({_as_ended(label): its for label, its in found if point.is_in(label)})
-        choice = choose_copies((bit(rank), tuple(its)) for rank, its in enumerate(readable))
+        choice = choose_copies(alone(rank, tuple(its)) for rank, its in enumerate(readable))
         checker, name = "shards" if plan.mesh else "source_ranks", f"plan {plan.generation}"
         if choice is None:
             self.fail(checker, f"{name}: its sources lack a part of {point.version}")
-        givers = (pair for shard in choice.copies for pair in choice.givers(shard).items())
+        shards = range(choice.num_shards)
+        givers = (pair for shard in shards for pair in choice.givers(shard).items())
         copies = [readable[rank][label] for rank, label in givers]
         is_one_state = len({(its.content, its.sections) for its in copies}) == 1
         text = f"{name}: the copies of {point.version} make no state"
@@ -374,7 +374,8 @@ class Checks:
             is_waiting = known.status in (Status.READY, Status.FINISHED) and not known.killed
             if is_waiting and worker.node not in before.released_nodes:
                 labels = *known.state_copies, *before.in_memory.get(worker.node, ())
-                told = {replace(label, source="live") for label in labels}
+                each = (label.of_shard(shard) for label in labels for shard in label.shards)
+                told = {replace(label, source="live") for label in each}
                 offer = self._offer(self.cluster.processes[worker])
                 heard[worker] = [copy for copy in offer if copy.report(steps, "live") in told]
 

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from resilient.protocol.model import ErrorInfo, Plan, Slot
-from resilient.protocol.ranks import bit
-from resilient.protocol.resume_point import choose_copies
+from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.job.coordinator import MISSING_COPY
 
 if TYPE_CHECKING:
@@ -104,9 +103,9 @@ class Arenas:
                     if process in ranks or self.passes(process, copy)  # a donor reads them all
                 }
             )
-        choice = choose_copies((bit(index), tuple(offer)) for index, offer in enumerate(offers))
+        choice = choose_copies(alone(index, tuple(offer)) for index, offer in enumerate(offers))
         failing = ranks if choice is None else []
-        for shard in choice.copies if choice else ():
+        for shard in range(choice.num_shards if choice else 0):
             assert choice is not None
             givers = choice.givers(shard).items()
             arenas = {

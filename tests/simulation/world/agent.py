@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from resilient.errors import RendezvousError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Plan, Worker
+from resilient.protocol.resume_point import in_runs
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
@@ -146,7 +147,7 @@ class SimulatedAgent:
         if copies != self.reported:
             self.reported = copies
             found = (copy.report(self.cluster.lineage.steps, "memory") for copy in copies)
-            self.see(ev.CheckpointsInMemory(self.name, tuple(found)))
+            self.see(ev.CheckpointsInMemory(self.name, in_runs(found)))
 
     def measure_pace(self, generation: int) -> None:
         """Report the step time, after the first rank of this node has committed a step of the

@@ -28,7 +28,7 @@ from resilient.protocol.model import (
     Update,
     Worker,
 )
-from resilient.protocol.ranks import bit
+from resilient.protocol.resume_point import alone
 from resilient_run.decisions.faults import policy
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import Decision, JobState
@@ -208,7 +208,7 @@ def test_root_cause(faults: list[Fault], expected: int | None) -> None:
 def test_the_resume_point(
     held: dict[int, list[int]], committed: int, persisted: int | None, expected: ResumePoint | None
 ) -> None:
-    groups = [(bit(rank), tuple(map(StateCopy, steps))) for rank, steps in held.items()]
+    groups = [alone(rank, tuple(map(StateCopy, steps))) for rank, steps in held.items()]
     found = resume_point.newest_resume_point(
         groups, committed_step=committed, persisted_step=persisted
     )

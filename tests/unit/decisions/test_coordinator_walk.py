@@ -13,7 +13,7 @@ import pytest
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
-from resilient.protocol.ranks import iterate
+from resilient.protocol.ranks import from_spans, iterate
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import policy
 from resilient_run.decisions.job import coordinator, transitions
@@ -88,7 +88,7 @@ def _oldest_resume_point(held: Any, **_: Any) -> ResumePoint:
     source_ranks = [
         ranks for ranks, state_copies in groups if oldest in {h.step for h in state_copies}
     ]
-    return ResumePoint.in_memory(oldest, (r for g in source_ranks for r in iterate(g)))
+    return ResumePoint.in_memory(oldest, iterate(from_spans(source_ranks)))
 
 
 def _no_killing(draft: DecisionDraft, inside: list[Any]) -> None:

@@ -259,7 +259,12 @@ def test_what_many_say_alike_is_told_once_in_the_order_of_each() -> None:
     told = ld.merged([steps[0], out[0], steps[1], out[1]], plan)
     assert told == [ev.Alike(steps[0], ((0, 1),)), ev.Alike(out[0], ((0, 1),))]
     held = replace(out[1], state_copies=(StateCopy(40, "copy"),))
-    assert ld.merged([out[0], held], plan) == [out[0], held]
+    groups = ((0, 0), out[0].state_copies), ((1, 1), held.state_copies)
+    assert ld.merged([out[0], held], plan) == [ev.Alike(out[0], ((0, 1),), groups)]
+    shards = [(StateCopy(40, shard=rank, num_shards=5),) for rank in range(5)]
+    sharded = [replace(left, state_copies=own) for left, own in zip(out, shards, strict=True)]
+    of_all = (0, 4), (StateCopy(40, num_shards=5, length=5, is_spread=True),)
+    assert ld.merged(sharded[::-1], plan) == [ev.Alike(sharded[0], ((0, 4),), (of_all,))]
 
 
 def test_what_is_not_of_this_generation_s_members_is_not_merged() -> None:

@@ -108,7 +108,7 @@ class Job:
                     self.num_sent += 1
                     measured = WorkMeasured(node, self.plan.generation, ranks)
                     self.slow_ranks, findings = compare(
-                        self.slow_ranks, measured, self.state, self.now_s
+                        self.slow_ranks.with_summary(measured), self.state, self.now_s
                     )
                     found += [(number, finding) for finding in findings]
         return found

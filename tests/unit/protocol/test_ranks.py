@@ -23,6 +23,7 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
+from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import JobState, Roster
 
@@ -56,7 +57,9 @@ def test_a_large_set_can_be_shown() -> None:
     """Python refuses to write out a number of 80,000 bits; a failing test must be able to."""
     large = ranks.full(80_000) & ~ranks.bit(7)
     assert ranks.show(large) == "0-6,8-79999" and ranks.show(0) == "-"
-    state = JobState(Config(), roster=Roster(ready=large, state_copies=((large, (StateCopy(5),)),)))
+    state = JobState(
+        Config(), roster=Roster(ready=large, state_copies=(((8, 79_999), (StateCopy(5),)),))
+    )
     assert "ready=0-6,8-79999" in repr(state)
 
 
@@ -75,17 +78,17 @@ def test_the_roster_is_a_record_for_each_rank() -> None:
             known = {rank: was for rank, was in known.items() if rank not in list(some)[:1]}
         else:
             status, state_copies = rng.choice(list(Status)), rng.choice(held)
-            roster = roster.put(ranks.from_ranks(some), status, state_copies)
+            roster = roster.put(ranks.from_ranks(some), status, [((0, 11), state_copies)])
             known |= dict.fromkeys(some, (status, state_copies))
         assert set(ranks.iterate(roster.alive)) == set(known)
         for rank, was in known.items():
             assert (roster.status_of(rank), roster.state_copies_of(rank)) == was
-        assert all(group and what for group, what in roster.state_copies)
-        assert len({what for _, what in roster.state_copies}) == len(roster.state_copies)
+        by_rank = ((rank, known[rank][1]) for rank in sorted(known))
+        assert [*roster.state_copies] == groups_of(by_rank), "equal neighbours are one group"
 
 
 def test_a_kill_is_forgotten_with_the_process() -> None:
-    roster = Roster(ready=0b11, killed=0b01).put(0b01, Status.READY, (StateCopy(3),))
+    roster = Roster(ready=0b11, killed=0b01).put(0b01, Status.READY, [((0, 0), (StateCopy(3),))])
     assert roster.killed == 0b01
     assert roster.without(0b01) == Roster(ready=0b10)
 

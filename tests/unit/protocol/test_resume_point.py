@@ -9,7 +9,8 @@ import pytest
 
 from resilient.protocol import resume_point
 from resilient.protocol.model import Group, ResumeKind, ResumePoint, SourceName, StateCopy, Version
-from resilient.protocol.ranks import bit
+from resilient.protocol.ranks import from_ranks
+from resilient.protocol.resume_point import alone
 
 
 def held(*told: str) -> list[Group]:
@@ -23,7 +24,7 @@ def held(*told: str) -> list[Group]:
             for s in steps.split(",")
             if s
         )
-        groups.append((bit(rank), state_copies))
+        groups.append(alone(rank, state_copies))
     return groups
 
 
@@ -66,7 +67,7 @@ def test_a_shard_that_is_a_step_behind_is_not_lost() -> None:
 
 def test_the_state_of_a_worker_is_never_mixed_with_a_memory_checkpoint() -> None:
     for live_step, expected in ((7, (8, (0,))), (8, (8, (1,)))):
-        groups = [(bit(0), (StateCopy(8, "memory"),)), (bit(1), (StateCopy(live_step),))]
+        groups = [alone(0, (StateCopy(8, "memory"),)), alone(1, (StateCopy(live_step),))]
         point = resume_point.newest_resume_point(groups, committed_step=8, persisted_step=None)
         assert point == ResumePoint.in_memory(*expected)
 
@@ -119,7 +120,7 @@ def test_an_interruption_repeats_at_most_one_step(num_ranks: int) -> None:
         for _ in range(draw.randrange(40)):
             able = [rank for rank in range(num_ranks) if protocol.may_move(rank)]
             protocol.move(draw.choice(able))
-        told = [(bit(rank), protocol.state_copies(rank)) for rank in range(num_ranks)]
+        told = [alone(rank, protocol.state_copies(rank)) for rank in range(num_ranks)]
         newest = max(protocol.step)
         found = resume_point.newest_resume_point(told, committed_step=newest, persisted_step=None)
         assert found == ResumePoint.in_memory(min(protocol.step), tuple(range(num_ranks)))
@@ -188,7 +189,7 @@ IN_MEMORY = label(0, "memory"), label(1, "memory")
     ],
 )
 def test_the_copies_that_belong_together_are_chosen(told, givers) -> None:
-    choice = resume_point.choose_copies((bit(rank), its) for rank, its in enumerate(told))
+    choice = resume_point.choose_copies(alone(rank, its) for rank, its in enumerate(told))
     assert (choice and [choice.givers(shard) for shard in range(2)]) == givers
 
 
@@ -214,7 +215,7 @@ def test_any_copies_give_the_newest_whole_version_from_the_nearest_places() -> N
             size, source = draw.choice([2, 3]), draw.choice(["live", "copy", "memory"])
             shard = draw.randrange(size), size, size
             its = StateCopy(step, source, generation, *shard, num_sections)
-            groups.append((draw.randrange(1, 8), (its,)))
+            groups.append((tuple(sorted(draw.choices(range(3), k=2))), (its,)))
         copies, choice = [its for _, (its,) in groups], resume_point.choose_copies(groups)
         assert (choice and choice.version) == max(whole(copies), default=None), seed
         if choice is None:
@@ -224,4 +225,54 @@ def test_any_copies_give_the_newest_whole_version_from_the_nearest_places() -> N
         # The ranks see only the copies of the resume point, in another order.
         point = resume_point.newest_resume_point(groups, committed_step=1, persisted_step=None)
         again = resume_point.choose_copies(its for its in groups[::-1] if point.is_in(its[1][0]))
-        assert all(again.givers(shard) == choice.givers(shard) for shard in choice.copies), seed
+        shards = range(choice.num_shards)
+        assert all(again.givers(shard) == choice.givers(shard) for shard in shards), seed
+
+
+def test_runs_of_shards_say_the_same_as_a_label_for_each_rank() -> None:
+    num_spread = 0
+    for seed in range(1000):
+        draw = random.Random(seed)
+        size, period = draw.randrange(1, 24), draw.randrange(1, 12)
+        by_rank = {
+            rank: (
+                StateCopy(8 + (draw.random() < 0.05), "live", 1, rank % period, period, 7),
+                *[StateCopy(7, "copy", 1, rank // period % period, period, 7)] * (seed % 2),
+            )
+            for rank in range(size)
+            if draw.random() < 0.9
+        }
+        groups = resume_point.groups_of(by_rank.items())
+        num_spread += any(label.is_spread for _, copies in groups for label in copies)
+        gone = draw.sample(range(size), draw.randrange(size) // 3)
+        groups = resume_point.without_ranks(groups, from_ranks(gone))
+        for rank in range(size):
+            expected = () if rank in gone else by_rank.get(rank, ())
+            assert resume_point.copies_of(groups, (rank, rank)) == expected, seed
+        shift = draw.randrange(size)
+        new_ranks = [(rank + shift) % size if draw.random() < 0.9 else None for rank in range(size)]
+        moved = ((new_ranks[rank], by_rank[rank]) for rank in by_rank.keys() - gone)
+        single = [alone(rank, copies) for rank, copies in moved if rank is not None]
+        compact = resume_point.renumbered(groups, new_ranks)
+        assert resume_point.lost_shards(compact) == resume_point.lost_shards(single), seed
+        found, expected = map(resume_point.choose_copies, (compact, single))
+        assert (found and found.version) == (expected and expected.version), seed
+        if found is not None:
+            shards, low = range(period), draw.randrange(size)
+            assert [*map(found.givers, shards)] == [*map(expected.givers, shards)], seed
+            holders = {shard: [*expected.givers(shard)] for shard in shards}
+            lacking = {shard: ranks for shard, ranks in holders.items() if ranks[0] > low}
+            assert (found.holders(), found.holders(low)) == (holders, lacking), seed
+    assert num_spread > 500
+
+
+def test_a_node_reports_one_label_for_each_run_of_shards() -> None:
+    labels = [
+        StateCopy(step, "memory", 1, shard, 9, 7) for step in (8, 4) for shard in (3, 0, 4, 1)
+    ]
+    runs = resume_point.in_runs(labels)
+    assert [(run.step, [*run.shards]) for run in runs] == [
+        *[(8, [0, 1]), (8, [3, 4])],
+        *[(4, [0, 1]), (4, [3, 4])],
+    ]
+    assert {run.of_shard(shard) for run in runs for shard in run.shards} == set(labels)

@@ -154,10 +154,10 @@ def test_a_core_that_fails_is_a_difference(
 ) -> None:
     step = coordinator.step
 
-    def failing(state: Any, event: Any, now_s: float) -> Any:
+    def failing(state: Any, event: Any, now_s: float, **more: bool) -> Any:
         if type(event).__name__ == "WorkerExited" and event.status == -9 and event.step:
             raise KeyError("no such thing")
-        return step(state, event, now_s)
+        return step(state, event, now_s, **more)
 
     monkeypatch.setattr(coordinator, "step", failing)
     assert main([str(journal)]) == 1

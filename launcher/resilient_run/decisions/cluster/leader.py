@@ -15,6 +15,10 @@ order.
 **A rank is late only if the leader has read all reports up to its time limit.** A leader may be
 able to write while no changes reach it. It would then kill ranks that have left their generation in
 time, with their state. So it first writes an empty order, and waits until it reads this *echo*.
+
+**An event costs as much as it is large.** The reports that arrive together are one decision: those
+of ranks are merged, and notes leave the transitions to the last event. Work that takes time for
+each rank is done once for each plan, or on a timer.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.model import Config, Outcome, Plan, Update, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
+from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks, compare
 from resilient_run.decisions.job import coordinator, failover
@@ -40,6 +45,9 @@ REPEAT_S = 0.5
 LISTEN_S = 10.0
 """How long a new leader waits for the reports of the nodes. It treats nodes that have not reported
 by then as cut off. They join again when they report."""
+
+_WITH_COPIES = (ev.WorkerInterrupted, ev.WorkerFinished)
+_ANY_WORKER = Worker("", -1)
 
 
 class Known(Struct, frozen=True):
@@ -215,6 +223,7 @@ def step(state: LeaderState, event: LeaderEvent, now_s: float) -> LeaderDecision
         if not turn.state.stopped:
             _HANDLERS[type(change)](turn, change)
     turn.flush()
+    _compare_ranks_if_due(turn)
     if turn.state.has_echo:
         _time_passed(turn, ev.TimePassed())
     _take_over_if_due(turn)
@@ -256,14 +265,14 @@ class _Turn:
         self.set(backlog=tuple(report for report in self.state.backlog if report.node != node))
 
     def tell(self, event: ev.Event, report: ch.Reported | None = None) -> None:
-        """Give an event to the coordinator. Events of ranks wait until they can be merged with
-        equal ones."""
-        if not isinstance(event, ev.MemberEvent):
+        """Give an event to the coordinator. Notes and events of ranks wait for further ones."""
+        may_wait = isinstance(event, (ev.MemberEvent, *coordinator.NOTES))
+        if not may_wait:
             self.flush()
         self.pending_events.append(event)
         if report is not None and report.number:
             self.read[report.node] = report.number
-        if not isinstance(event, ev.MemberEvent):
+        if not may_wait:
             self.flush()  # this event may change which worker has which rank
 
     def flush(self) -> None:
@@ -272,22 +281,25 @@ class _Turn:
         read, self.read = self.read, {}
         if self.state.job is None:
             return
-        events = merged(pending_events, self.state.job.plan, self.state.job.unranked)
+        # The notes come first, because a node sends them before the last of its ranks has left.
+        notes = [event for event in pending_events if isinstance(event, coordinator.NOTES)]
+        others = [event for event in pending_events if not isinstance(event, coordinator.NOTES)]
+        events = [*notes, *merged(others, self.state.job.plan, self.state.job.unranked)]
         for index, event in enumerate(events):
-            if index == len(events) - 1:
+            if is_last := index == len(events) - 1:
                 # A plan that follows from the last of these events takes all of them into account,
                 # so it answers all of these reports.
                 for node, number in read.items():
                     if node in self.state.nodes:
                         self.know(node, decided=number)
-            self.decide(event)
+            self.decide(event, has_more=index < len(notes) and not is_last)
 
-    def decide(self, event: ev.Event) -> None:
-        """Let the coordinator handle one event."""
+    def decide(self, event: ev.Event, *, has_more: bool = False) -> None:
+        """Let the coordinator handle one event. has_more: see `coordinator.step`."""
         assert self.state.job is not None
         if self.state.stopped:
             return
-        if (late_s := _unconfirmed_s(self.state, event, self.now_s)) is not None:
+        if not has_more and (late_s := _unconfirmed_s(self.state, event, self.now_s)) is not None:
             if not self.state.echo:
                 self.order_nothing()
                 self.set(echo=self.state.num_orders)
@@ -295,7 +307,7 @@ class _Turn:
                 return
             self.decide(ev.OrdersDelayed(late_s + REPEAT_S))  # any event would end the wait
         before = self.state.job
-        decision = coordinator.step(before, event, self.now_s)
+        decision = coordinator.step(before, event, self.now_s, has_more=has_more)
         if decision.state.wait != before.wait and not isinstance(event, ev.OrdersDelayed):
             self.set(echo=0, has_echo=False)
         self.decisions.append((event, decision))
@@ -391,7 +403,8 @@ class _Turn:
         if state.stopped:
             return LeaderDecision(state, (Stopped(),), None, (), "does not lead any more")
         wake_s = None if state.queue or state.echo else state.wake_s
-        every = (wake_s, state.retry_s, state.listen_until_s)
+        compare_s = state.slow_ranks.due_s if state.slow_ranks is not None else None
+        every = (wake_s, state.retry_s, state.listen_until_s, compare_s)
         times = [max(time, self.now_s + 0.001) for time in every if time is not None]
         reason = "; ".join(decision.reason for _, decision in self.decisions) or "noted"
         return LeaderDecision(
@@ -526,26 +539,26 @@ def _reported(turn: _Turn, change: ch.Reported) -> None:
                 turn.read[change.node] = change.number
                 turn.forget_backlog(change.node)
     elif isinstance(change.event, ev.WorkMeasured):
-        _compare_ranks(turn, change.event)
+        if turn.state.slow_ranks is not None and turn.state.job is not None:
+            turn.set(slow_ranks=turn.state.slow_ranks.with_summary(change.event))
     elif turn.state.job is None or known.joined is None:
         turn.set(backlog=(*turn.state.backlog, change))
     else:
         turn.tell(change.event, change)
 
 
-def _compare_ranks(turn: _Turn, measured: ev.WorkMeasured) -> None:
+def _compare_ranks_if_due(turn: _Turn) -> None:
     """Tell the coordinator which ranks have become slow. It never gets the measurements, which
     would fill the journal."""
-    turn.flush()
     job, known = turn.state.job, turn.state.slow_ranks
-    if known is None or job is None or job.plan is None:
+    if known is None or job is None or known.due_s is None or turn.now_s < known.due_s:
         return
-    known, findings = compare(known, measured, job, turn.now_s)
+    known, findings = compare(known, job, turn.now_s)
     turn.set(slow_ranks=known)
     for finding in findings:
         turn.effects.append(finding)
         if (worker := finding.slowest) is not None:
-            turn.tell(ev.WorkerSlow(worker, measured.generation, finding.text, finding.remedy))
+            turn.tell(ev.WorkerSlow(worker, known.generation, finding.text, finding.remedy))
         if finding.exclude is not None:
             turn.tell(ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too"))
 
@@ -677,7 +690,8 @@ _HANDLERS: dict[type[Any], Callable[[_Turn, Any], None]] = {
 def merged(
     events: Sequence[ev.Event], plan: Plan | None, unranked: Container[Worker] = ()
 ) -> list[ev.Event]:
-    """Return the events, with equal events of different ranks merged into one `Alike` each.
+    """Return the events, with equal events of different ranks merged into one `Alike` each. Their
+    copies of the state may differ.
 
     The order of the events of one worker does not change. Events of different workers that arrive
     together have no order.
@@ -688,23 +702,36 @@ def merged(
     """
     if plan is None or len(events) < 2:
         return list(events)
-    groups: dict[Any, list[tuple[int, ev.MemberEvent]]] = {}
+    groups: dict[Any, dict[int, ev.MemberEvent]] = {}
     for index, event in enumerate(events):
         rank = None
         if isinstance(event, ev.MemberEvent) and event.generation == plan.generation:
             rank = None if event.worker in unranked else plan.rank_of(event.worker)
         if rank is None or not isinstance(event, ev.MemberEvent):
-            groups[index] = []
+            groups[index] = {}
         else:
-            key = replace(event, worker=plan.members[0].worker)
-            groups.setdefault(key, []).append((rank, event))
+            groups.setdefault(_common_part(event), {}).setdefault(rank, event)
     result: list[ev.Event] = []
-    for key, group in groups.items():
+    for key, by_rank in groups.items():
         if isinstance(key, int):
             result.append(events[key])
-        elif len(group) == 1:
-            result.append(group[0][1])
         else:
-            group.sort(key=lambda one: one[0])
-            result.append(ev.Alike(group[0][1], spans(from_ranks(rank for rank, _ in group))))
+            result.append(_alike(by_rank) if len(by_rank) > 1 else by_rank.popitem()[1])
     return result
+
+
+def _common_part(event: ev.MemberEvent) -> ev.MemberEvent:
+    """Return the event without the fields in which the ranks of an `Alike` may differ."""
+    if isinstance(event, _WITH_COPIES):
+        return replace(event, worker=_ANY_WORKER, state_copies=())
+    return replace(event, worker=_ANY_WORKER)
+
+
+def _alike(by_rank: Mapping[int, ev.MemberEvent]) -> ev.Alike:
+    events = sorted(by_rank.items())
+    copies = [
+        (rank, event.state_copies) for rank, event in events if isinstance(event, _WITH_COPIES)
+    ]
+    differ = any(of_rank != copies[0][1] for _, of_rank in copies)
+    groups = tuple(groups_of(copies)) if differ else None
+    return ev.Alike(events[0][1], spans(from_ranks(by_rank)), groups)

@@ -47,6 +47,13 @@ INTERVAL_S = 0.25
 """Time between two summaries."""
 MAX_SENT_PER_S = 2.0
 """Number of summaries that all nodes together send to the leader. etcd may store all of them."""
+MAX_PAUSE_S = 120.0
+"""In a job of any size, a summary that has changed waits at most this long. Slow computations last
+ten minutes on average (Wu et al., "FALCON: Pinpointing and Mitigating Stragglers", 2024)."""
+COMPARE_PER_NODE_S = 0.005
+"""The least time between two comparisons, for each node. So they take a small share of a core."""
+MAX_REPORTED_NODES = 10
+"""A comparison reports only so many of the slowest nodes, and leaves the others to the next one."""
 CHANGE = 1.1
 """A node only sends a summary if a number in it has changed by this factor, or after `REPEAT_S`."""
 REPEAT_S = 60.0
@@ -105,7 +112,7 @@ class WorkSummary:
             _has_changed(self._sent[rank], work) for rank, work in self.newest.items()
         )
         pause_s = num_nodes / MAX_SENT_PER_S if num_nodes > 1 else 0.0
-        if now_s < self._sent_s + max(pause_s, 0.0 if is_new else REPEAT_S):
+        if now_s < self._sent_s + (min(pause_s, MAX_PAUSE_S) if is_new else max(pause_s, REPEAT_S)):
             return ()
         self._sent, self._sent_s = self.newest, now_s
         return tuple(self.newest.values())
@@ -175,7 +182,9 @@ class SlowRanks(Struct, frozen=True):
 
     Attributes:
         replaces: whether the job tries remedies for slow ranks.
-        work: the newest summary of each rank in `generation`.
+        work: the newest summary of each rank in `generation`, at the last comparison.
+        unread: the summaries that have come since.
+        pause_until_s: the earliest time for the next comparison.
         slow: the newest generation in which each slow rank was reported.
         attempts: the last remedy for each rank.
         excluded_in: the generation of the last exclusion, until it is known to have helped. The
@@ -191,21 +200,36 @@ class SlowRanks(Struct, frozen=True):
     attempts: Mapping[int, Attempt] = {}
     excluded_in: int | None = None
     uneven: tuple[int, int, int] | None = None
+    unread: tuple[WorkMeasured, ...] = ()
+    pause_until_s: float = -math.inf
+
+    def with_summary(self, measured: WorkMeasured) -> SlowRanks:
+        """Return this memory with the summary of a node, for the next comparison."""
+        return replace(self, unread=(*self.unread, measured))
+
+    @property
+    def due_s(self) -> float | None:
+        """The time for the next call of `compare`; None if no summary has come since the last."""
+        return self.pause_until_s if self.unread else None
 
 
 def compare(
-    known: SlowRanks, measured: WorkMeasured, job: JobState, now_s: float
+    known: SlowRanks, job: JobState, now_s: float
 ) -> tuple[SlowRanks, list[SlownessReport]]:
-    """Take in the summary of a node, and compare the ranks that do the same work.
+    """Take in the new summaries, and compare the ranks that do the same work.
 
     A slow rank is reported once in each generation, and once when it is normal again. It is also
     reported when a standby node has become ready to take over.
     """
     plan = job.plan
-    if plan is None or measured.generation != plan.generation:
-        return known, []
-    work = _newest_work(known, measured, plan)
-    known = replace(known, generation=plan.generation, work=work)
+    summaries = [measured for measured in known.unread if job.is_current(measured.generation)]
+    if plan is None or not summaries:
+        return replace(known, unread=()), []
+    work = _newest_work(known, summaries, plan)
+    pause_until_s = now_s + COMPARE_PER_NODE_S * (plan.num_nodes - 1)
+    known = replace(
+        known, generation=plan.generation, work=work, unread=(), pause_until_s=pause_until_s
+    )
     if job.phase is not Phase.RUNNING:
         return known, []
     stages = _stages(work, plan)
@@ -218,10 +242,12 @@ def compare(
     if known.uneven != plan.mesh and (uneven := _uneven_stage(stages, plan)):
         known = replace(known, uneven=plan.mesh)
         reports.append(uneven)
+    has_standby, num_reported = bool(slow) and known.replaces and _has_standby(job), 0
     for ranks in _by_node(slow, plan).values():
         is_new = any(known.slow.get(rank) != plan.generation for rank in ranks)
-        remedy = _choose_remedy(known, ranks, job, now_s)
-        if is_new or remedy is Remedy.OTHER_NODE:
+        remedy = _choose_remedy(known, ranks, plan, now_s, has_standby=has_standby)
+        if (is_new and num_reported < MAX_REPORTED_NODES) or remedy is Remedy.OTHER_NODE:
+            num_reported += 1
             others = [its for its in stages[_stage_of(ranks[0], plan)] if its.rank not in slow]
             known, report = _relieve(known, ranks, others, remedy, job, now_s)
             reports.append(report)
@@ -230,10 +256,13 @@ def compare(
     return known, reports
 
 
-def _newest_work(known: SlowRanks, measured: WorkMeasured, plan: Plan) -> dict[int, RankWork]:
+def _newest_work(
+    known: SlowRanks, summaries: Iterable[WorkMeasured], plan: Plan
+) -> dict[int, RankWork]:
     """Return the newest summary of each rank in this generation."""
     work = dict(known.work) if known.generation == plan.generation else {}
-    return work | {its.rank: its for its in measured.ranks if 0 <= its.rank < plan.world_size}
+    new = (of_rank for measured in summaries for of_rank in measured.ranks)
+    return work | {of_rank.rank: of_rank for of_rank in new if 0 <= of_rank.rank < plan.world_size}
 
 
 def _stage_of(rank: int, plan: Plan) -> int:
@@ -319,15 +348,13 @@ def _uneven_stage(stages: Mapping[int, Sequence[RankWork]], plan: Plan) -> Slown
 
 
 def _choose_remedy(
-    known: SlowRanks, ranks: Sequence[int], job: JobState, now_s: float
+    known: SlowRanks, ranks: Sequence[int], plan: Plan, now_s: float, *, has_standby: bool
 ) -> Remedy | None:
     """Return the cheapest remedy that was not tried yet for these ranks of one node.
 
     Args:
         ranks: the slowest one comes first.
     """
-    plan = job.plan
-    assert plan is not None
     if not known.replaces:
         return None
     last = known.attempts.get(ranks[0])
@@ -338,7 +365,7 @@ def _choose_remedy(
     is_machine = len(ranks) > 1 and plan.num_nodes > 1
     if tried is None and not is_machine and _may_have_replicas(plan):
         return Remedy.NEW_PROCESS
-    return Remedy.OTHER_NODE if tried is not Remedy.OTHER_NODE and _has_standby(job) else None
+    return Remedy.OTHER_NODE if tried is not Remedy.OTHER_NODE and has_standby else None
 
 
 def _may_have_replicas(plan: Plan) -> bool:
@@ -443,4 +470,5 @@ def _by_node(ranks: Iterable[int], plan: Plan) -> dict[str, list[int]]:
 
 
 def _without(by_rank: Mapping[int, _Value], ranks: Sequence[int]) -> dict[int, _Value]:
-    return {rank: value for rank, value in by_rank.items() if rank not in ranks}
+    gone = set(ranks)
+    return {rank: value for rank, value in by_rank.items() if rank not in gone}

@@ -80,8 +80,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -95,6 +95,7 @@ from resilient.protocol.model import (
     BadCheckpoint,
     Config,
     FaultKind,
+    Group,
     Harm,
     Outcome,
     Phase,
@@ -103,7 +104,7 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, union
+from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, spans, union
 from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
@@ -149,6 +150,12 @@ LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
 
+NOTES = (
+    *(ev.WorkerReady, ev.CheckpointsInMemory, ev.StacksRead, ev.NodeTested, ev.CodeObtained),
+    *(ev.PaceMeasured, ev.ServicesUsed, ev.HealthNoted),
+)
+"""The events that all nodes may report at the same moment, and whose handlers only note a fact."""
+
 
 def initial(config: Config) -> JobState:
     """Return the state of a new job.
@@ -160,11 +167,13 @@ def initial(config: Config) -> JobState:
     return JobState(config)
 
 
-def step(state: JobState, event: Event, now_s: float) -> Decision:
+def step(state: JobState, event: Event, now_s: float, *, has_more: bool = False) -> Decision:
     """Return the new state and the effects of an event.
 
     Args:
         now_s: the monotonic clock of the caller, which never goes back.
+        has_more: the event is one of NOTES, and another event follows at once. The transitions
+            wait for the last one, because they take time for every node.
 
     Returns:
         The effects in their order: AnnouncePlan comes before the start of its workers, and
@@ -174,12 +183,13 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
         return Decision(state, reason="the job has ended")
     draft = DecisionDraft(state, now_s)
     TABLE[type(event)][state.phase](draft, event)
-    if not _is_one_of_many(state, draft, event):
+    if not has_more and not _is_one_of_many(state, draft, event):
         advance(draft)
-    release_asked(draft)
+    if not has_more:
+        release_asked(draft)
     records.note_decision(draft, state, event)
     after = draft.state
-    invariants.check(state, after, now_s)
+    invariants.check(state, after, now_s, is_settled=not has_more)
     return Decision(
         after,
         tuple(draft.effects),
@@ -188,6 +198,7 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
         tuple(draft.noted),
         after.root_cause if after.root_cause is not state.root_cause else None,
         after.wait if after.wait != state.wait else None,
+        has_more,
     )
 
 
@@ -505,7 +516,15 @@ def _size_fixed(draft: DecisionDraft, event: ev.SizeFixed) -> None:
 
 # The handlers below take a set of ranks, because many ranks of a generation report the same event.
 
-RanksHandler = Callable[[DecisionDraft, Any, Ranks], None]
+
+class _Reporters(NamedTuple):
+    """The ranks that have reported an event. groups: see `events.Alike`."""
+
+    ranks: Ranks
+    groups: Sequence[Group] | None = None
+
+
+RanksHandler = Callable[[DecisionDraft, Any, _Reporters], None]
 Leaving = ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
 
 
@@ -526,9 +545,10 @@ def _of_ranks(handler: RanksHandler) -> Handler:
         if plan is None or not draft.state.is_current(reported.generation):
             return
         if isinstance(event, ev.Alike):
-            handler(draft, reported, from_spans(event.ranks) & full(plan.world_size))
+            ranks = from_spans(event.ranks) & full(plan.world_size)
+            handler(draft, reported, _Reporters(ranks, event.groups))
         elif (rank := plan.rank_of(reported.worker)) is not None:
-            handler(draft, reported, bit(rank))
+            handler(draft, reported, _Reporters(bit(rank)))
 
     return handle
 
@@ -556,20 +576,20 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
 
 
 @_of_ranks
-def _joined(draft: DecisionDraft, event: ev.WorkerJoined, ranks: Ranks) -> None:
-    draft.put(ranks & draft.state.roster.entered, Status.JOINED)
+def _joined(draft: DecisionDraft, event: ev.WorkerJoined, who: _Reporters) -> None:
+    draft.put(who.ranks & draft.state.roster.entered, Status.JOINED)
     draft.set(footprint=draft.state.footprint.with_device(event.has_device))
 
 
 @_of_ranks
-def _restored(draft: DecisionDraft, event: ev.WorkerRestored, ranks: Ranks) -> None:
-    draft.put(ranks & draft.state.roster.inside, Status.RESTORED)
+def _restored(draft: DecisionDraft, event: ev.WorkerRestored, who: _Reporters) -> None:
+    draft.put(who.ranks & draft.state.roster.inside, Status.RESTORED)
     draft.set(has_own_checkpoints=event.has_own_checkpoints)
     _note_timeout(draft, event.timeout_s)
 
 
 @_of_ranks
-def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, ranks: Ranks) -> None:
+def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, who: _Reporters) -> None:
     """Note a step that the generation has committed."""
     draft.know(event.step)
     draft.count_step(event.step)
@@ -583,22 +603,26 @@ def _is_beyond_resume_point(draft: DecisionDraft, step: int) -> bool:
 
 
 @_of_ranks
-def _finished(draft: DecisionDraft, event: ev.WorkerFinished, ranks: Ranks) -> None:
-    if _leave(draft, event, ranks, Status.FINISHED):
+def _finished(draft: DecisionDraft, event: ev.WorkerFinished, who: _Reporters) -> None:
+    if _leave(draft, event, who, Status.FINISHED):
         draft.set_generation(finished_step=max(draft.state.generation.finished_step, event.step))
 
 
-def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -> Ranks:
+def _leave(draft: DecisionDraft, event: Leaving, who: _Reporters, status: Status) -> Ranks:
     """Note that these ranks have left the current generation. Return those that were still in
     it."""
     roster = draft.state.roster
-    ranks &= roster.inside
+    ranks = who.ranks & roster.inside
     if ranks:
         draft.know(event.step, event.persisted_step)
         draft.set_generation(is_step_known=True)
         if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
             draft.count_step(event.step)
-        draft.put(ranks, status, draft.usable(event.state_copies, event.generation))
+        groups = who.groups
+        if groups is None:
+            groups = [(span, event.state_copies) for span in spans(ranks)]
+        usable = [(span, draft.usable(copies, event.generation)) for span, copies in groups]
+        draft.put(ranks, status, usable)
     return ranks
 
 
@@ -606,19 +630,19 @@ def _leave(draft: DecisionDraft, event: Leaving, ranks: Ranks, status: Status) -
 
 
 @_of_ranks
-def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, ranks: Ranks) -> None:
+def _interrupted(draft: DecisionDraft, event: ev.WorkerInterrupted, who: _Reporters) -> None:
     """Note that ranks have left after an abort. An abort that the coordinator has not ordered came
     from a pause or from the agent of the node, so the other ranks have to leave too."""
-    left = _leave(draft, event, ranks, Status.READY)
+    left = _leave(draft, event, who, Status.READY)
     if left and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         reason = draft.state.generation.pause_reason
         abort(draft, reason or f"worker {event.worker} has left its generation")
 
 
 @_of_ranks
-def _failed(draft: DecisionDraft, event: ev.WorkerFailed, ranks: Ranks) -> None:
+def _failed(draft: DecisionDraft, event: ev.WorkerFailed, who: _Reporters) -> None:
     """Note that the train function of a rank has raised, and abort the generation."""
-    if not _leave(draft, event, ranks, Status.READY):
+    if not _leave(draft, event, who, Status.READY):
         return
     if event.kind is FaultKind.CORRUPTED:
         _discard_state(draft, event)

@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     INSIDE,
+    Copies,
+    Group,
     Outcome,
     Phase,
     StateCopy,
@@ -25,9 +27,9 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import Ranks, bit, full, iterate
 from resilient.protocol.ranks import count as count_ranks
-from resilient.protocol.resume_point import Choice, choose_copies
+from resilient.protocol.ranks import full
+from resilient.protocol.resume_point import Choice, alone, choose_copies, newest_step
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import why_not_done
 from resilient_run.decisions.job.orders import kill_if_late, wait_for_killed
@@ -148,8 +150,15 @@ class _LastStep(NamedTuple):
 def newest_held(state: JobState) -> int:
     """Return the newest whole step that waiting workers have, or 0. With a mesh, a lost shard may
     be in the memory of their nodes."""
-    last = _last_step(state, _readers(state) if needs_mesh(state) else ())
-    return 0 if last is None else last.whole.step
+    in_memory = map(state.memory_of, _readers(state) if needs_mesh(state) else ())
+    return max(newest_step(_held(state, _waiting_outside(state), in_memory)), 0)
+
+
+def _held(state: JobState, outside: list[Worker], in_memory: Iterable[Copies]) -> list[Group]:
+    """Return the copies of the waiting ranks. These workers outside, and then these memories of
+    nodes, get the numbers after the ranks."""
+    others = *(state.unranked[worker].state_copies for worker in outside), *in_memory
+    return state.held() + [alone(*pair) for pair in enumerate(others, _num_ranks(state))]
 
 
 def _waiting_outside(state: JobState) -> list[Worker]:
@@ -168,20 +177,18 @@ def _readers(state: JobState) -> dict[str, Worker]:
 
 def _last_step(state: JobState, nodes: Iterable[str]) -> _LastStep | None:
     """Return the newest whole step of the waiting workers and the memories of these nodes."""
-    num_ranks, outside, held = _num_ranks(state), _waiting_outside(state), state.held()
-    held += [(bit(i), state.unranked[w].state_copies) for i, w in enumerate(outside, num_ranks)]
-    in_memory = {node: state.memory_of(node) for node in sorted(nodes)}
-    first_node = num_ranks + len(outside)  # the bits from here on stand for the memories of nodes
-    held += [(bit(i), its) for i, its in enumerate(in_memory.values(), first_node)]
-    newest = choose_copies(held)
+    outside, in_memory = _waiting_outside(state), {n: state.memory_of(n) for n in sorted(nodes)}
+    first_node = _num_ranks(state) + len(outside)  # the numbers from here on stand for memories
+    newest = choose_copies(_held(state, outside, in_memory.values()))
     if newest is None:
         return None
     last, names, readers = _LastStep(newest, [], set()), [*in_memory], _readers(state)
     for shard, holders in newest.holders().items():
         # As in a restore, a checkpoint that is needed for one shard gives all shards that it can.
-        places = {names[i]: first_node + i for i in iterate(holders >> first_node)}
+        places = {names[i - first_node]: i for i in holders if i >= first_node}
         workers = [(readers[node], i) for node, i in places.items() if node in readers]
-        if workers := workers or _workers_among(state, holders & full(first_node), outside):
+        of_workers = [i for i in holders if i < first_node]
+        if workers := workers or _workers_among(state, of_workers, outside):
             writer, holder = min(workers)
             last.writers.append((writer, newest.copy_of(shard, holder)))
         else:
@@ -190,12 +197,12 @@ def _last_step(state: JobState, nodes: Iterable[str]) -> _LastStep | None:
 
 
 def _workers_among(
-    state: JobState, holders: Ranks, outside: list[Worker]
+    state: JobState, holders: list[int], outside: list[Worker]
 ) -> list[tuple[Worker, int]]:
-    """Return these holders with their bits. The bits of the workers outside follow the ranks."""
+    """Return these holders with their numbers; see `_held`."""
     members = state.plan.members if state.plan else ()
     size = len(members)
-    return [(members[i].worker if i < size else outside[i - size], i) for i in iterate(holders)]
+    return [(members[i].worker if i < size else outside[i - size], i) for i in holders]
 
 
 def _num_ranks(state: JobState) -> int:

@@ -45,8 +45,12 @@ WAITS: dict[Phase, set[WaitKind | None]] = {
 """The waits that each phase may have."""
 
 
-def check(before: JobState, state: JobState, now_s: float) -> None:
-    """Raise AssertionError if the step from `before` to `state` has broken an invariant."""
+def check(before: JobState, state: JobState, now_s: float, *, is_settled: bool = True) -> None:
+    """Raise AssertionError if the step from `before` to `state` has broken an invariant.
+
+    Args:
+        is_settled: the step has taken its transitions, so no time limit may be left that is over.
+    """
     assert state.committed_step >= before.committed_step, "a committed step was forgotten"
     assert state.committed_step >= (state.persisted_step or 0), "an uncommitted step is on disk"
     assert state.next_number >= before.next_number, "a number of a worker would be used twice"
@@ -57,7 +61,7 @@ def check(before: JobState, state: JobState, now_s: float) -> None:
         assert not state.roster.inside & ~state.roster.killed, "a rank has not reported yet"
     is_ending = state.phase is Phase.CLOSED or state.waits_for(WaitKind.LAST_WRITE)
     assert is_ending == (state.ending is not None), "the phase and the outcome disagree"
-    if not state.finished:
+    if is_settled and not state.finished:
         _check_wait(before, state, now_s)
 
 

@@ -43,7 +43,7 @@ from resilient.protocol.model import (
     Slot,
 )
 from resilient.protocol.ranks import Ranks, describe, from_ranks, from_spans
-from resilient.protocol.resume_point import newest_step
+from resilient.protocol.resume_point import newest_step, without_ranks
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults import hand_overs
 from resilient_run.decisions.faults.policy import (
@@ -206,8 +206,7 @@ def _start_again(
 def have_replicas(state: JobState, ranks: Ranks) -> bool:
     """Return whether the death of these ranks would lose no step. All must have reported."""
     held = state.held()
-    others = [(its & ~ranks, what) for its, what in held if its & ~ranks]
-    return 0 <= newest_step(held) <= newest_step(others)
+    return 0 <= newest_step(held) <= newest_step(without_ranks(held, ranks))
 
 
 def _after_exchange(

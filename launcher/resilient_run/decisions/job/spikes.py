@@ -20,8 +20,7 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import EmptyPass, Spike
 from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
-from resilient.protocol.ranks import bit
-from resilient.protocol.resume_point import choose_copies
+from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
 from resilient_run.decisions.job.orders import abort
@@ -65,7 +64,7 @@ def _is_reachable(state: JobState, target: int, oldest_on_disk: int | None) -> b
         return oldest_on_disk <= target
     copies = (copy for node in state.nodes for copy in state.memory_of(node))
     older = tuple(copy for copy in copies if copy.distance and copy.step <= target)
-    return choose_copies([(bit(0), older)]) is not None
+    return choose_copies([alone(0, older)]) is not None
 
 
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:

@@ -18,23 +18,22 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from resilient.protocol.model import (
+    Copies,
     Group,
     Member,
     ResumeKind,
     ResumePoint,
     Slot,
-    StateCopy,
     Status,
     Worker,
 )
 from resilient.protocol.ranks import bit, from_ranks, from_spans, full, iterate, spans
-from resilient.protocol.resume_point import choose_copies, newest_resume_point
+from resilient.protocol.resume_point import alone, choose_copies, newest_resume_point
 from resilient_run.decisions.members.membership import Membership, held_by, memory_checkpoints_for
 from resilient_run.decisions.state import JobState
 
 MAX_FAILED_HAND_OVERS = 2
 
-Copies = tuple[StateCopy, ...]
 Offer = tuple[Worker, Copies]
 Donors = tuple[tuple[Worker, int], ...]
 
@@ -63,7 +62,7 @@ class Outside(NamedTuple):
 
 def as_groups(offers: Sequence[tuple[object, Copies]], first: int = 0) -> list[Group]:
     """Return these copies as if their holders had the ranks from `first` on."""
-    return [(bit(rank), copies) for rank, (_, copies) in enumerate(offers, first)]
+    return [alone(rank, copies) for rank, (_, copies) in enumerate(offers, first)]
 
 
 def outside_of(state: JobState, chosen: Membership) -> Outside:
@@ -162,20 +161,16 @@ def resume_point_with_donors(
         return resume_point, ()
     inside = full(size)
     donors: list[tuple[Worker, int]] = []
-    given = 0
-    for _, ranks in sorted(whole.holders().items()):
-        if not ranks & inside and not ranks & given:
-            first = next(iterate(ranks))
-            given |= bit(first)
-            worker = offers[first - size][0]
-            donors.append((worker, _taker(members, worker, len(donors))))
+    given: set[int] = set()
+    lacking = whole.holders(unless_up_to=size - 1)
+    on_node: dict[str, list[int]] = {}
+    for member in members if lacking else ():
+        on_node.setdefault(member.slot.node, []).append(member.rank)
+    for holders in lacking.values():
+        if given.isdisjoint(holders):
+            given.add(holders[0])
+            worker = offers[holders[0] - size][0]
+            takers = on_node.get(worker.node) or range(size)  # those of the same node are nearest
+            donors.append((worker, takers[len(donors) % len(takers)]))
     sources = from_spans(resume_point.sources) & inside | from_ranks(rank for _, rank in donors)
     return replace(resume_point, sources=spans(sources)), tuple(donors)
-
-
-def _taker(members: Sequence[Member], donor: Worker, number: int) -> int:
-    """Return the rank that receives the state from this donor: one on the same node, if there is
-    one."""
-    near = [member.rank for member in members if member.slot.node == donor.node]
-    ranks = near or range(len(members))
-    return ranks[number % len(ranks)]

@@ -11,8 +11,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from resilient.protocol.model import Group, Member, Phase, Plan, Slot, StateCopy, Status, Worker
-from resilient.protocol.ranks import Ranks, bit, count, from_ranks, full, has, iterate
-from resilient.protocol.resume_point import Choice, choose_copies, newest_step
+from resilient.protocol.ranks import Ranks, count, from_ranks, full, iterate
+from resilient.protocol.resume_point import (
+    Choice,
+    alone,
+    choose_copies,
+    copies_of,
+    newest_step,
+    only_ranks,
+)
 from resilient_run.decisions.members.standby import (
     Standby,
     idle_nodes,
@@ -302,7 +309,7 @@ def _ranks_to_move(state: JobState, barred: Ranks) -> Ranks:
 
 def _newest_step(state: JobState, ranks: Ranks) -> int:
     """Return the newest whole step that these ranks have together, or -1."""
-    return newest_step((held, what) for held, what in state.roster.state_copies if held & ranks)
+    return newest_step(only_ranks(state.roster.state_copies, ranks))
 
 
 _NO_SOURCES: tuple[frozenset[str], frozenset[str]] = (frozenset(), frozenset())
@@ -326,15 +333,15 @@ def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], froz
     ready = _held_on_ready_nodes(state, stay)
     nodes = sorted(usable_nodes(state), key=lambda n: (n not in plan.nodes, n not in ready, n))
     # The functions for the resume point ask which ranks have a copy. Here each node acts as a rank.
-    held = [(bit(i), tuple(ready.get(node, ()))) for i, node in enumerate(nodes)]
-    memory = [(bit(i), state.memory_of(node)) for i, node in enumerate(nodes)]
+    held = [alone(i, tuple(ready.get(node, ()))) for i, node in enumerate(nodes)]
+    memory = [alone(i, state.memory_of(node)) for i, node in enumerate(nodes)]
     readable = [group for group, node in zip(memory, nodes, strict=True) if node in ready]
     if not waits and (known_step >= 0 or choose_copies(held + readable) or not state.may_grow):
         memory = readable
     newest = choose_copies(held + memory)
     if newest is None or newest.step <= known_step:
         return _NO_SOURCES
-    sources = frozenset(nodes[i] for i in iterate(_fewest_holders(newest)))
+    sources = frozenset(nodes[i] for i in _fewest_holders(newest))
     if len(sources) > state.config.max_nodes:
         return _NO_SOURCES
     return sources, sources.difference(ready)
@@ -343,23 +350,21 @@ def _source_nodes(state: JobState, *, waits: bool) -> tuple[frozenset[str], froz
 def _held_on_ready_nodes(state: JobState, stay: Ranks) -> dict[str, list[StateCopy]]:
     """Return the nodes with a ready worker, each with the copies that these workers have."""
     assert state.plan is not None
-    members = state.plan.members
-    ready: dict[str, list[StateCopy]] = {members[rank].slot.node: [] for rank in iterate(stay)}
-    for ranks, what in state.roster.state_copies:
-        for rank in iterate(ranks & stay):
-            ready[members[rank].slot.node] += what
+    ready: dict[str, list[StateCopy]] = {}
+    for node, ranks in state.plan.by_node(stay):
+        ready.setdefault(node, []).extend(copies_of(state.roster.state_copies, ranks))
     for worker, known in state.unranked.items():
         if known.status is Status.READY and not known.killed and known.slot not in state.excluded:
             ready.setdefault(worker.node, []).extend(known.state_copies)
     return ready
 
 
-def _fewest_holders(whole: Choice) -> Ranks:
+def _fewest_holders(whole: Choice) -> set[int]:
     """Return a small set of holders that has every shard. Rare shards are covered first."""
-    needed = 0
-    for holders in sorted(whole.holders().values(), key=count):
-        if not holders & needed:
-            needed |= bit(next(iterate(holders)))
+    needed: set[int] = set()
+    for holders in sorted(whole.holders().values(), key=len):
+        if needed.isdisjoint(holders):
+            needed.add(holders[0])
     return needed
 
 
@@ -433,29 +438,26 @@ def memory_checkpoints_for(state: JobState, chosen: Membership) -> list[Group]:
     if not any(state.in_memory.values()):
         return []
     new_rank = {old: new for new, old in chosen.moves.items()}
-    groups = [
-        (bit(new_rank.get(rank, rank)), held)
-        for rank in iterate(chosen.filled | chosen.waiting)
-        if (held := state.memory_of(chosen.slot_of(rank, state.plan).node))
-    ]
+    there = chosen.filled | chosen.waiting
+    unchanged = there & ~from_ranks([*new_rank, *chosen.slots])
+    readers = list(state.plan.by_node(unchanged))
+    for rank in iterate(there & ~unchanged):
+        new = new_rank.get(rank, rank)
+        readers.append((chosen.slot_of(rank, state.plan).node, (new, new)))
     # The workers of idle slots can read memory checkpoints, too. They get their ranks only when the
     # next mesh is chosen, so they share a placeholder rank here.
-    groups += [(bit(chosen.world_size), state.memory_of(slot.node)) for slot in chosen.idle]
-    return groups
+    readers += [(slot.node, (chosen.world_size, chosen.world_size)) for slot in chosen.idle]
+    return [(ranks, held) for node, ranks in readers if (held := state.memory_of(node))]
 
 
 def held_by(state: JobState, chosen: Membership) -> list[Group]:
     """Return the copies that the ranks of the next generation have. While the job waits for some
     ranks, the ranks are those of the last plan."""
-    stay = chosen.filled & ~from_ranks(chosen.substitutes)
-    groups = []
-    for ranks, what in state.roster.state_copies:
-        held = ranks & stay
-        moved = from_ranks([new for new, old in chosen.moves.items() if has(held, old)])
-        if not chosen.waiting:
-            held &= full(chosen.world_size)
-        groups.append((held | moved, what))
+    roster, stay = state.roster, chosen.filled & ~from_ranks(chosen.substitutes)
+    groups = only_ranks(roster.state_copies, stay & ~from_ranks(chosen.moves.values()))
     new_rank = {old: new for new, old in chosen.moves.items()}
-    for rank, worker in chosen.substitutes.items():
-        groups.append((bit(new_rank.get(rank, rank)), state.unranked[worker].state_copies))
-    return [(ranks, what) for ranks, what in groups if ranks and what]
+    for rank in sorted({*new_rank, *chosen.substitutes}):
+        worker = chosen.substitutes.get(rank)
+        copies = state.unranked[worker].state_copies if worker else roster.state_copies_of(rank)
+        groups += [alone(new_rank.get(rank, rank), copies)] if copies else []
+    return groups

@@ -12,11 +12,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol.model import Group, ResumePoint
-from resilient.protocol.ranks import bit, has, union
-from resilient.protocol.resume_point import choose_copies, newest_resume_point, newest_step
+from resilient.protocol.model import Copies, Group, ResumePoint
+from resilient.protocol.resume_point import (
+    alone,
+    choose_copies,
+    copies_of,
+    newest_resume_point,
+    newest_step,
+)
 from resilient_run.decisions.members import waits
-from resilient_run.decisions.members.donors import Copies, Offer, as_groups, outside_of
+from resilient_run.decisions.members.donors import Offer, as_groups, outside_of
 from resilient_run.decisions.members.membership import (
     Membership,
     choose_members,
@@ -127,9 +132,9 @@ def _needed(state: JobState, held: list[Group], unread: dict[str, Copies]) -> di
     """Return the value of `Found.unread`. The copies in `held` need no reader."""
     if not unread:
         return {}
-    at_hand = [(bit(0), copies) for _, copies in held]
+    at_hand = [alone(0, copies_of([group], group[0])) for group in held]
     whole = choose_copies(at_hand + as_groups(list(unread.items()), 1))
     if whole is None or whole.step <= max(newest_step(held), state.persisted_step or -1):
         return {}
-    needed = union(holders for holders in whole.holders().values() if not has(holders, 0))
-    return {node: whole.step for index, node in enumerate(unread, 1) if has(needed, index)}
+    needed = {index for holders in whole.holders(unless_up_to=0).values() for index in holders}
+    return {node: whole.step for index, node in enumerate(unread, 1) if index in needed}

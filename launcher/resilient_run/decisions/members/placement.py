@@ -18,7 +18,7 @@ import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, groupby
 
 from resilient.errors import ConfigError
 from resilient.protocol.mesh.layout import (
@@ -38,8 +38,8 @@ from resilient.protocol.model import (
     StateCopy,
     Worker,
 )
-from resilient.protocol.ranks import bit, from_ranks, iterate
-from resilient.protocol.resume_point import newest_step
+from resilient.protocol.ranks import from_ranks, iterate
+from resilient.protocol.resume_point import alone, newest_step, only_ranks, renumbered
 from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.donors import as_groups, outside_of
 from resilient_run.decisions.members.membership import Membership
@@ -131,7 +131,7 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
     if any(awaited):
         held = held_by_all(state, chosen)
-        if newest_step(held + [(bit(0), what) for what in awaited]) > newest_step(held):
+        if newest_step(held + [alone(0, what) for what in awaited]) > newest_step(held):
             return chosen
     return dataclasses.replace(
         chosen, waiting=0, to_start=(), dropped=chosen.dropped | chosen.waiting, moves={}
@@ -157,13 +157,15 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
     readers = {worker.node: worker for worker in sorted(workers.values())}
     in_memory = {node: in_memory_of(state, node) for node in readers}
     # Each worker can read the memory checkpoints of its node.
-    ranks_on: dict[str, int] = {}
-    for rank, slot in enumerate(layout.slots):
-        ranks_on[slot.node] = ranks_on.get(slot.node, 0) | bit(rank)
-    held += [(ranks, in_memory[node]) for node, ranks in ranks_on.items() if in_memory[node]]
+    with_ranks, first = set(), 0
+    for node, on_node in groupby(slot.node for slot in layout.slots):
+        end = first + len(list(on_node))
+        held += [((first, end - 1), in_memory[node])] if in_memory[node] else []
+        with_ranks.add(node)
+        first = end
     giving = dict(others)
     for node, worker in readers.items():
-        if node not in ranks_on and in_memory[node]:
+        if node not in with_ranks and in_memory[node]:
             giving[worker] = giving.get(worker, ()) + in_memory[node]
     idle = _idle_slots(state, chosen, layout)
     offers = *sorted(giving.items()), *outside_of(state, chosen).offers
@@ -196,7 +198,7 @@ def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
         nodes = [slot.node for slot, _ in _ready(state, chosen)]
         for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in outside.read)]):
             shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
-            groups += [(bit(0), shards)] if shards else []
+            groups += [alone(0, shards)] if shards else []
     return groups
 
 
@@ -205,11 +207,11 @@ def _held_by_workers(state: JobState, chosen: Membership) -> list[Group]:
     of the last plan. Workers without a rank get numbers beyond them."""
     assert state.plan is not None
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
-    groups = [(ranks & stay, what) for ranks, what in state.roster.state_copies]
+    groups = only_ranks(state.roster.state_copies, stay)
     others = sorted({*chosen.substitutes.values(), *chosen.idle.values()})
     held = [state.unranked[worker].state_copies for worker in others]
-    groups += [(bit(rank), what) for rank, what in enumerate(held, state.plan.world_size)]
-    return [(ranks, what) for ranks, what in groups if ranks and what]
+    numbered = enumerate(held, state.plan.world_size)
+    return groups + [alone(rank, what) for rank, what in numbered if what]
 
 
 def show(plan: Plan) -> str:
@@ -322,22 +324,15 @@ def _held_by(
     new = {workers[slot]: rank for rank, slot in enumerate(layout.slots)}
     members, unranked = state.plan.members, state.unranked
     stay = chosen.filled & ~from_ranks(chosen.substitutes)
-    groups: list[Group] = []
-    others: list[tuple[Worker, tuple[StateCopy, ...]]] = []
-    for ranks, what in state.roster.state_copies:
-        placed: list[int] = []
-        for old in iterate(ranks & stay):
-            rank = new.get(members[old].worker)
-            if rank is None:
-                others.append((members[old].worker, what))
-            else:
-                placed.append(rank)
-        groups.append((from_ranks(placed), what))
+    new_ranks = [new.get(member.worker) for member in members]
+    groups = renumbered(only_ranks(state.roster.state_copies, stay), new_ranks)
+    unplaced = (old for old in iterate(stay) if new_ranks[old] is None)
+    others = [(members[old].worker, state.roster.state_copies_of(old)) for old in unplaced]
     for worker in {*chosen.substitutes.values(), *chosen.idle.values()}:
         rank, what = new.get(worker), unranked[worker].state_copies
         if rank is None:
             others.append((worker, what))
         else:
-            groups.append((bit(rank), what))
+            groups.append(alone(rank, what))
     others = sorted(one for one in others if one[1])
-    return sorted((ranks, what) for ranks, what in groups if ranks and what), others
+    return [group for group in groups if group[1]], others

@@ -1,0 +1,51 @@
+"""Measures the processor time of the leader for the faults of a very large job.
+
+The leader is the pure function of `resilient-run`, and gets the reports of all nodes in the form
+and in the portions in which a rendezvous delivers them. Each node has 8 ranks and a spare. It keeps
+two memory checkpoints of its shards, and two of the node before it. 20 further nodes stand by.
+
+The exit code is 1 if a killed rank takes longer than the limit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Callable
+
+from common import ROOT
+
+sys.path.insert(0, str(ROOT))
+
+from tests.simulation.large_job import LAYOUTS, RACK_NODES, LargeJob
+
+LIMIT_S = {1000: 0.5, 4000: 2.5, 12000: 10.0}
+
+
+def seconds_of(job: LargeJob, happen: Callable[[], None]) -> float:
+    before_s = job.spent
+    happen()
+    return job.spent - before_s
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--nodes", type=int, nargs="+", default=list(LIMIT_S))
+    parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
+    options, is_within_limits = parser.parse_args(), True
+    columns = "start", "first summaries", "a killed rank", f"a lost rack of {RACK_NODES} nodes"
+    print("| nodes | layout |", " | ".join(f"{name}, s" for name in columns), "|")
+    for num_nodes in options.nodes:
+        for layout in options.layouts:
+            job = LargeJob(num_nodes, layout, time.process_time)
+            parts = job.start, job.send_summaries, job.kill_rank, job.lose_rack
+            times = [seconds_of(job, happen) for happen in parts]
+            shown = " | ".join(f"{time_s:.2f}" for time_s in times)
+            print(f"| {num_nodes:,} | {layout} | {shown} |", flush=True)
+            is_within_limits &= times[2] <= LIMIT_S.get(num_nodes, times[2])
+    sys.exit(0 if is_within_limits else 1)
+
+
+if __name__ == "__main__":
+    main()

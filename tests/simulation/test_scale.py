@@ -1,0 +1,47 @@
+"""An event costs as much as it is large. These tests count the work at two sizes of a job."""
+
+from __future__ import annotations
+
+import pytest
+
+from resilient_run.decisions.faults import slow_ranks
+from tests.simulation.large_job import LargeJob
+from tests.support.lines import counting_lines
+
+SMALL, LARGE = 40, 160
+
+
+def lines_by_event(num_nodes: int, layout: str) -> dict[str, float]:
+    """Return how many lines of Python the leader runs for each thing that happens."""
+    with counting_lines() as count:
+        job, found = LargeJob(num_nodes, layout, count), {}
+        for happen in job.start, job.send_summaries, job.kill_rank, job.lose_rack:
+            before = job.spent
+            happen()
+            found[happen.__name__] = job.spent - before
+    return found
+
+
+@pytest.mark.parametrize("layout", ["FSDP2", "HSDP"])
+def test_the_work_of_the_leader_grows_linearly(layout: str) -> None:
+    small, large = (lines_by_event(num_nodes, layout) for num_nodes in (SMALL, LARGE))
+    growth = {name: round(large[name] / small[name], 1) for name in small}
+    assert max(growth.values()) <= 1.1 * LARGE / SMALL, growth
+
+
+def test_a_comparison_on_the_timer_finds_a_slow_rank() -> None:
+    job = LargeJob(LARGE, "FSDP2", lambda: 0)
+    job.start()
+    job.send_summaries(slow_rank=777)
+    assert [finding.ranks for finding in job.findings] == [(777,)]
+
+
+def test_a_node_of_a_very_large_job_soon_tells_of_a_slow_rank() -> None:
+    summary, sent_s = slow_ranks.WorkSummary(), []
+    summary.begin([0])
+    for now_s in range(0, 3600, 5):
+        compute_s = 8.0 if 1000 <= now_s < 1600 else 4.0
+        summary.add(0, [slow_ranks.WorkTimes(0.0, compute_s, 1.0, 4)])
+        sent_s += [(now_s, work.low_s) for work in summary.take(12_000, now_s)]
+    slow_from_s = min(now_s for now_s, low_s in sent_s if low_s == 8)
+    assert slow_from_s < 1200 and len(sent_s) < 8, sent_s
