@@ -74,7 +74,9 @@ def test_a_leader_that_is_cut_off_from_its_peers_makes_way(monkeypatch: pytest.M
     trace = case.trace()
     assert trace.count("it is this one that is cut off") == 1 and "leads, term 2" in trace
 
-    def judge_each(silent_s: Mapping[str, float], num_peers: int, limit_s: float) -> Liveness:
+    def judge_each(
+        silent_s: Mapping[str, float], num_peers: int, limit_s: float, *_: object
+    ) -> Liveness:
         return Liveness(tuple(name for name, its_s in silent_s.items() if its_s >= limit_s))
 
     monkeypatch.setattr(node, "judge_silence", judge_each)

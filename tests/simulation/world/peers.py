@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal
 
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.liveness import watched_by
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -43,10 +44,8 @@ class SimulatedPeers:
                 del self._nodes[change.node]
 
     def watched(self) -> list[ch.NodeArrived]:
-        name = self._agent.name
-        if self._leader == name:
-            return [peer for peer in self._nodes.values() if peer.node != name]
-        return [self._nodes[self._leader]] if self._leader in self._nodes else []
+        names = watched_by(self._agent.name, self._leader, self._nodes)
+        return [peer for peer in self._nodes.values() if peer.node in names]
 
     def silent_leader(self) -> str:
         """Return the name of the leader if it is another node and does not answer, otherwise ""."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from resilient_run.decisions.faults import slow_ranks
-from tests.simulation.large_job import LargeJob
+from tests.simulation.scale.large_job import LargeJob
+from tests.simulation.scale.large_restore import SHAPES, LargeRestore
 from tests.support.lines import counting_lines
 
 SMALL, LARGE = 40, 160
@@ -27,6 +28,21 @@ def test_the_work_of_the_leader_grows_linearly(layout: str) -> None:
     small, large = (lines_by_event(num_nodes, layout) for num_nodes in (SMALL, LARGE))
     growth = {name: round(large[name] / small[name], 1) for name in small}
     assert max(growth.values()) <= 1.1 * LARGE / SMALL, growth
+
+
+def test_the_bookkeeping_of_a_restore_grows_linearly() -> None:
+    found = []
+    for size in 8 * SMALL, 8 * LARGE:
+        restore, lines = LargeRestore(size), {}
+        for part in restore.parts:
+            with counting_lines() as count:
+                part()
+            lines[part.__name__] = count()
+        found.append(lines)
+    growth = {name: round(found[1][name] / found[0][name], 1) for name in found[0]}
+    assert max(growth.values()) <= 1.1 * LARGE / SMALL, growth
+    per_rank = (sum(found[1].values()) - sum(found[0].values())) / (8 * LARGE - 8 * SMALL)
+    assert per_rank < len(SHAPES), "no part goes through all tensors for each rank"
 
 
 def test_a_comparison_on_the_timer_finds_a_slow_rank() -> None:

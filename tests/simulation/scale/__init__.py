@@ -1,0 +1,1 @@
+"""The decisions and the bookkeeping of a job with thousands of nodes."""
