@@ -100,7 +100,11 @@ def log(step: int, job: resilient.Job) -> None:
         client.page.progress()
         return client.paused_generation == job.generation or client.is_aborted(job.generation)
 
-    if order.exists() and step == int(order.read_text()):
+    try:
+        ordered_step = order.read_text()
+    except FileNotFoundError:  # the test may remove the order at any moment
+        return
+    if ordered_step == str(step):
         (ARGS.out / f"logs-{job.rank}").touch()
         wait_at_gate(is_ending)
         dist.barrier()
