@@ -149,10 +149,12 @@ def with_loop(job) -> None:
             engine.step()
             if engine.global_steps > step:
                 own and own.step()
-                changed = [frozen.weight, model[4].scale, model[6].weight]
-                with deepspeed.zero.GatheredParameters(changed, 0):
+                # DeepSpeed 0.18 waits only for the last gather of a list. gloo may end it first.
+                with deepspeed.zero.GatheredParameters(model[6].weight, 0):
                     model[6].weight.data[:, ::2] = 0  # the master weights are not pruned
+                with deepspeed.zero.GatheredParameters(frozen.weight, 0):
                     frozen.weight.data.mul_(0.9)  # as with an average of the weights
+                with deepspeed.zero.GatheredParameters(model[4].scale, 0):
                     model[4].scale.data.clamp_(max=0.9)
                 engine._config.gradient_clipping *= 0.9
                 probe.note(args.out, f"clipping {step}", engine.gradient_clipping())
