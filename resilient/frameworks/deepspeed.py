@@ -147,8 +147,9 @@ class EngineShard(Shard):
             _count_steps(zero.optimizer, self._view)
         if self._divides_weights:
             zero._partition_all_parameters()  # a gathered parameter would keep its first values
-            if zero.persistent_parameters:
-                zero.persistent_parameters[0].all_gather(zero.persistent_parameters)
+            # DeepSpeed 0.18 waits only for the last gather of a list. gloo may end it first.
+            for param in zero.persistent_parameters:
+                param.all_gather()
         else:
             all_gather_dp_groups(
                 zero.bit16_groups_flat,
