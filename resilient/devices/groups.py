@@ -35,7 +35,7 @@ from resilient.protocol.startup import read_settings
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
 from resilient.stderr import say
-from resilient.torch_private import gloo, waits
+from resilient.torch_private import gloo, lazy_gloo, waits
 from resilient.torch_private.process_groups import (
     backend_of,
     end_interrupted_batches,
@@ -49,6 +49,7 @@ _CONNECT_TIMEOUT_S = 60.0
 _CHECK_EVERY_S = 0.02
 _DESTROY_TIMEOUT_S = 2.0
 _SHARED_KEY = "resilient/shared"
+_JOINED_KEY, _ALL_JOINED_KEY = "resilient/joined", "resilient/all-joined"
 OWN_DEVICE_VARIABLE = "RESILIENT_OWN_DEVICE"
 """Environment variable that is set if each worker of a node sees only one device, its own."""
 
@@ -191,7 +192,7 @@ def _answers(host: str, port: int, check: Callable[[], None]) -> bool:
 
 @waits.reported
 def join(store: dist.Store, rank: int, world_size: int, device: torch.device) -> None:
-    """Create the default process group of the generation.
+    """Create the default process group of the generation, and wait until all ranks do so.
 
     Raises:
         RuntimeError: another rank or the store is lost, or the connections were shut down.
@@ -214,6 +215,10 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
         backend, store=store, rank=rank, world_size=world_size, timeout=timeouts.OF_THE_RUNTIME
     )
     _hooks[1] = sys.excepthook
+    if lazy_gloo.peers_of(dist.group.WORLD) is not None:  # else gloo has waited for all ranks
+        if store.add(_JOINED_KEY, 1) == world_size:
+            store.set(_ALL_JOINED_KEY, "")
+        store.wait([_ALL_JOINED_KEY])
 
 
 def describe(device: torch.device) -> str:
@@ -332,6 +337,7 @@ def leave(*, orderly: bool = False) -> None:
         with suppress(Exception):  # torch may not be able to destroy a broken or incomplete group
             dist.destroy_process_group()
     forget_process_groups()
+    lazy_gloo.forget()
     if groups:
         delay_s = timeouts.OF_THE_RUNTIME.total_seconds() if gloo.forget_lost_operation() else 0.0
         destroyer = start_thread("resilient-undertaker", _destroy, groups, delay_s)

@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.gather import gather_words
+from resilient.state.gather import distinct_words, gather_words
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.protect import Protected
 
@@ -111,7 +111,7 @@ class Rounds:
 
     def agree_on_last_batch(self) -> None:
         """Count the newest batch as used if any group has stepped for it. Collective."""
-        self.has_stepped = [1] in gather_words([self.has_stepped], None)
+        self.has_stepped = (1,) in distinct_words([self.has_stepped], None)
 
     @property
     def is_due(self) -> bool:

@@ -39,7 +39,7 @@ from resilient.loop.result import Result
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
 from resilient.state import settings
-from resilient.state.gather import gather_words
+from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small_state.record import EpochStart
 from resilient.state.small_state.rng import set_seed
@@ -258,10 +258,8 @@ class Epochs(Replicated):
         The restored state has the changes of the code after the loop. So this code runs again only
         if the script needs a return value.
         """
-        results = [[int(self._context.has_result or self._context.has_sequel)]]
-        if self._generation_context.has_peers:
-            results = gather_words(results[0], None)
-        if [1] not in results:
+        own = (int(self._context.has_result or self._context.has_sequel),)
+        if (1,) not in (distinct_words(own, None) if self._generation_context.has_peers else {own}):
             raise AlreadyReturned
 
     def _enter_loop(self, num_epochs: int | None, max_steps: int | None, line: int) -> None:

@@ -24,7 +24,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import StepPhase, Steps
 from resilient.patches import around, patch
-from resilient.state.gather import gather_words
+from resilient.state.gather import distinct_words
 
 
 class Result:
@@ -123,8 +123,8 @@ class Result:
         Collective."""
         if self._section_ended_at != self._steps.step:
             return
-        has_result = [[int(self._protected.result.is_kept)]]
-        if [1] in (gather_words(has_result[0], None) if self._has_peers else has_result):
+        has_result = (int(self._protected.result.is_kept),)
+        if (1,) in (distinct_words(has_result, None) if self._has_peers else {has_result}):
             with self._steps.sections.begin("the result") as section:
                 section.end()
 

@@ -24,7 +24,7 @@ from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import ResumeKind
 from resilient.protocol.page import Page
-from resilient.state.gather import gather_words
+from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small_state.record import record_of
 from resilient.state.small_state.rng import set_seed
@@ -111,10 +111,9 @@ class Sections:
             return
         if generation_context.predecessor is not None:
             was_interrupted |= self._ended_in_section(generation_context.predecessor)
-        interrupted = [[int(was_interrupted)]]
         if generation_context.has_peers:
-            interrupted = gather_words(interrupted[0], dist.group.WORLD)
-        if generation_context.rank == 0 and [1] in interrupted:
+            was_interrupted = (1,) in distinct_words([int(was_interrupted)], None)
+        if generation_context.rank == 0 and was_interrupted:
             say(interruption_text(point.step, "a fault"))
 
     def name_repeated(self, name: str) -> None:

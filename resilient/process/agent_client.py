@@ -36,7 +36,7 @@ from resilient.protocol import startup, wire
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.protocol.page import Page
 from resilient.stderr import say
-from resilient.torch_private import flight_recorder, gloo, waits
+from resilient.torch_private import flight_recorder, gloo, lazy_gloo, waits
 from resilient.torch_private.names import FLIGHT_RECORDER
 from resilient.torch_private.process_groups import is_making_group
 
@@ -553,7 +553,7 @@ class AgentClient:
                 signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
             self._num_rounds += 1
             nccl.aborts.begin(is_in_use=True)
-            self._aborted_gloo.shut_down(knocks)
+            self._aborted_gloo.shut_down(knocks, lazy_gloo.awaited_peers() if may_knock else ())
             if self._num_rounds % _PROVOKE_EVERY == _PROVOKE_AFTER:
                 self._aborted_gloo.provoke()
             may_connect = self.is_connecting and self._num_rounds < _CONNECT_ROUNDS

@@ -101,7 +101,7 @@ from resilient.state.objects import fills
 from resilient.state.protect import Protected
 from resilient.state.small_state.record import by_sections, record_of
 from resilient.stderr import say, write
-from resilient.torch_private import compiler, gloo
+from resilient.torch_private import compiler, gloo, lazy_gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
 from resilient.torch_private.tensors import deterministic_kernels, is_profiling
 
@@ -1097,6 +1097,7 @@ class _Worker:
                 idle_rank_transfer.take(store, donor, context.protected, check)
         fills.offer_record(store, context.fill_record)  # before `join`, which waits for all ranks
         context.first_call.offer_seed(store)
+        lazy_gloo.prepare(start.world_size)
         if self._init_process_group and not dist.is_initialized():
             groups.join(store, start.rank, start.world_size, device)
             check()

@@ -1,10 +1,15 @@
-"""Collectives that gather numbers and bytes from all ranks, over gloo."""
+"""Collectives that gather numbers and bytes from all ranks, over gloo.
+
+In a large group, each of them takes log2(ranks) rounds of messages, and a rank talks only to the
+ranks at a distance of 1, 2, 4 and so on. A result with an entry for each rank still costs time for
+each rank. So prefer `reduce_words`, `add_words` and `gather_merged` in a healthy step.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import queue
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from functools import partial, reduce
 from operator import add
@@ -17,6 +22,7 @@ import torch.distributed as dist
 from resilient.state.encoding import decode, encode
 from resilient.state.threads import start_thread
 from resilient.torch_private import gloo
+from resilient.torch_private.lazy_gloo import MAX_EAGER_RANKS, OWN_GROUP, peers_of
 from resilient.torch_private.process_groups import (
     backend_of,
     is_group_fake,
@@ -25,9 +31,8 @@ from resilient.torch_private.process_groups import (
 )
 
 _Tag = TypeVar("_Tag")
-_OWN_GROUP = "resilient"
 _LENGTH_BYTES, _HEAD_BYTES = 8, 128
-_REDUCE_TAG, _QUEUE_TAG, _ADD_TAG = range(0x72640000, 0x72640003)
+_REDUCE_TAG, _QUEUE_TAG, _ADD_TAG, _BYTES_TAG = range(0x72640000, 0x72640004)
 _MAX_IN_RING = 3
 """Up to this number of ranks, a ring is as short as doubling, and needs no thread for its waits."""
 
@@ -41,23 +46,45 @@ def make_own_group() -> None:
     group at any time, as `async_save` of torch does. All ranks must call this function.
     """
     backend = None if is_group_fake() else "gloo"
-    dist.new_group(backend=backend, timeout=timeout_of(dist.group.WORLD), group_desc=_OWN_GROUP)
+    dist.new_group(backend=backend, timeout=timeout_of(dist.group.WORLD), group_desc=OWN_GROUP)
+    if peers_of(group_of(None)) is not None:
+        reduce_words([0], maxima, None)  # so that a later vote never waits for a connection
+
+
+def is_large(group: Any) -> bool:
+    """Return whether a group has so many ranks that none of them may talk to all others."""
+    return group_of(group).size() > MAX_EAGER_RANKS and not is_group_fake()
 
 
 def group_of(group: Any) -> Any:
     """Return the group in which the runtime talks to the ranks of a group. None: all ranks."""
     if group is not None and group is not dist.group.WORLD:
         return group
-    return next((own for own in process_groups() if own.group_desc == _OWN_GROUP), dist.group.WORLD)
+    return next((own for own in process_groups() if own.group_desc == OWN_GROUP), dist.group.WORLD)
 
 
 def gather_words(words: Sequence[int], group: Any) -> list[list[int]]:
     """Return the numbers of every rank. All ranks must pass equally many."""
     group = group_of(group)
+    if is_large(group):
+        return [decode(data, list[int]) for data in gather(_encode_words(words), group)]
     mine = torch.tensor(words, dtype=torch.int64, device="cpu")
     gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size(group))]
     gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
     return [numbers.tolist() for numbers in gathered]
+
+
+def distinct_words(words: Sequence[int], group: Any) -> set[tuple[int, ...]]:
+    """Return the different numbers that the ranks have passed. They must pass equally many."""
+    if is_large(group):
+        return {
+            decode(data, tuple[int, ...]) for data in gather_merged(_encode_words(words), group)
+        }
+    return set(map(tuple, gather_words(words, group)))
+
+
+def _encode_words(words: Sequence[int]) -> bytes:
+    return encode([int(word) for word in words])
 
 
 def maxima(some: Sequence[int], others: Sequence[int]) -> Sequence[int]:
@@ -103,6 +130,16 @@ def add_words(words: Sequence[int], group: Any) -> Sequence[int]:
     both = [*words, *[0] * length]
     found = _by_doubling(both, combine, lambda: group, _ADD_TAG, gloo.wait_for_message)
     return found[:length] if size.bit_count() == 1 else found[length:]
+
+
+def is_sum_zero(number: int, group: Any) -> bool:
+    """Return whether the numbers of all ranks add up to 0, modulo 2**64.
+
+    This compares replicas in one reduction. The first holder of a value takes its digest away once
+    for each other holder, and these add theirs.
+    """
+    high, low = add_words(divmod(number % (1 << 64), 1 << 32), group)  # so that no sum overflows
+    return ((high << 32) + low) % (1 << 64) == 0
 
 
 def _by_doubling(
@@ -172,6 +209,9 @@ def _numbers_after(work: Any, found: torch.Tensor) -> Sequence[int]:
 
 def is_equal_on_all_ranks(number: int) -> bool:
     """Return whether all ranks have passed the same number, which has at most 63 bits."""
+    if is_large(None):
+        highest, negated_lowest = reduce_words([number, -number], maxima, None)
+        return highest == -negated_lowest
     extremes = torch.tensor([number, -number], dtype=torch.int64, device="cpu")
     gloo.wait(dist.all_reduce(extremes, dist.ReduceOp.MAX, group_of(None), async_op=True))
     return bool(extremes[0] == -extremes[1])
@@ -179,12 +219,66 @@ def is_equal_on_all_ranks(number: int) -> bool:
 
 def gather(data: bytes, group: Any) -> list[bytes]:
     """Return the bytes of every rank. If all are short, this needs only one collective."""
+    if is_large(own := group_of(group)):
+        return _gather_by_doubling(data, own)
     data = len(data).to_bytes(_LENGTH_BYTES, "little") + data
     found = _gather_padded(data[:_HEAD_BYTES], _HEAD_BYTES, group)
     ends = [_LENGTH_BYTES + int.from_bytes(its[:_LENGTH_BYTES], "little") for its in found]
     if max(ends) > _HEAD_BYTES:
         found = _gather_padded(data, max(ends), group)
     return [its[_LENGTH_BYTES:end] for its, end in zip(found, ends, strict=True)]
+
+
+def _gather_by_doubling(data: bytes, group: Any) -> list[bytes]:
+    """Do the work of `gather` in a large group. A message has equal bytes only once.
+
+    Each round doubles the window of the ranks up to this one (Bruck et al., "Efficient algorithms
+    for all-to-all communications in multiport message-passing systems", 1997).
+    """
+    size, window = group.size(), [data]
+    while len(window) < size:
+        sent = window[-(size - len(window)) :]
+        numbers = {blob: number for number, blob in enumerate(dict.fromkeys(sent))}
+        message = encode([[*numbers], [*map(numbers.__getitem__, sent)]])
+        blobs, order = decode(_pass_on(message, len(window), group), tuple[list[bytes], list[int]])
+        window[:0] = map(blobs.__getitem__, order)
+    first = size - 1 - group.rank()  # the place of rank 0
+    return window[first:] + window[:first]
+
+
+def gather_merged(
+    data: bytes, group: Any, merge: Callable[[Collection[bytes]], bytes] | None = None
+) -> list[bytes]:
+    """Return the different bytes that the ranks have passed, in ascending order.
+
+    Args:
+        merge: returns bytes that the caller accepts in place of several. With it, the messages stay
+            short in a large group, even if all ranks differ. It may get the bytes of a rank twice.
+    """
+    if not is_large(group := group_of(group)):
+        return sorted(set(gather(data, group)))
+    found = {data}
+    for number in range((group.size() - 1).bit_length()):
+        found.update(decode(_pass_on(encode([*found]), 1 << number, group), list[bytes]))
+        found = {merge(found)} if merge is not None and len(found) > 1 else found
+    return sorted(found)
+
+
+def _pass_on(data: bytes, distance: int, group: Any) -> bytes:
+    """Send bytes to the rank so far after this one, and return those of the rank so far before."""
+    rank, size = group.rank(), group.size()
+
+    def exchange(mine: torch.Tensor, theirs: torch.Tensor) -> torch.Tensor:
+        receiving = group.recv([theirs], (rank - distance) % size, _BYTES_TAG)
+        sending = group.send([mine], (rank + distance) % size, _BYTES_TAG)
+        gloo.wait_for_message(receiving)
+        gloo.wait_for_message(sending)
+        return theirs
+
+    own_length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
+    length = int(exchange(own_length, own_length.clone()))
+    content = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+    return bytes(exchange(content, content.new_empty(length)).numpy())
 
 
 def _gather_padded(data: bytes, size: int, group: Any) -> list[bytes]:
@@ -198,7 +292,8 @@ def _gather_padded(data: bytes, size: int, group: Any) -> list[bytes]:
 def gather_distinct(blobs: Sequence[bytes], group: Any) -> list[list[bytes]]:
     """Return the bytes of every rank, for each of these blobs. If several ranks have the same
     bytes, only one of them sends them."""
-    group = group_of(group)
+    if is_large(group := group_of(group)):
+        return [gather(data, group) for data in blobs]
     words: list[int] = []
     for data in blobs:
         digest = hashlib.blake2b(data, digest_size=16).digest()

@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import digest_of
-from resilient.state.gather import gather_distinct, gather_words
+from resilient.state.gather import distinct_words, gather_distinct
 from resilient.state.parts import Part
 
 Owners: TypeAlias = dict[str, tuple[int, ...]]
@@ -31,7 +31,7 @@ def find_owners(names: Iterable[str], group: Any) -> Owners:
         group: None: this rank is alone.
     """
     own = encode(sorted(names))
-    if group is None or len({digest for (digest,) in gather_words([digest_of(own)], group)}) == 1:
+    if group is None or len(distinct_words([digest_of(own)], group)) == 1:
         return {}
     (by_rank,) = gather_distinct([own], group)
     variants = {data: set(decode(data)) for data in set(by_rank)}

@@ -22,7 +22,8 @@ gloo has three weak points, and each needs a remedy:
 * While a process group is created, gloo waits for incoming connections. If the other rank is
   frozen, this takes five times the timeout of the group, and there is no socket to shut down. Then
   `shut_down` connects to gloo's own listener as the other rank would, sends the number of the
-  connection (eight bytes), and closes the connection again. This is called *knocking*.
+  connection (eight bytes), and closes the connection again. This is called *knocking*. A group
+  that connects lazily waits in the same way at any later time; see lazy_gloo.py.
 * If two operations are in progress, the first one that fails frees its memory. A message that was
   arriving for this operation is then never read to its end. The connection stands still, its end is
   not noticed, and the second operation waits for the timeout of the group (seen in one of 50
@@ -42,10 +43,10 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from concurrent import futures
 from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -54,7 +55,7 @@ from torch.distributed import distributed_c10d
 
 from resilient.errors import Interrupted
 from resilient.patches import around, patch
-from resilient.torch_private import waits
+from resilient.torch_private import lazy_gloo, waits
 from resilient.torch_private.names import KEPT_BACK_ENDS
 from resilient.torch_private.process_groups import is_single_message, process_groups
 
@@ -75,8 +76,9 @@ class Aborted:
     def __init__(self) -> None:
         self._sockets: dict[int, socket.socket] = {}  # by inode
         self._provocations: list[Any] = []
+        self._knocked: set[tuple[int, int]] = set()  # the inode of a listener, and a lazy peer
 
-    def shut_down(self, knocks: range = range(0)) -> int:
+    def shut_down(self, knocks: Sequence[int] = (), awaited: Collection[int] = ()) -> int:
         """Shut down every connected gloo socket of this process.
 
         gloo can open further sockets later. So call this again and again until the blocked thread
@@ -85,6 +87,8 @@ class Aborted:
         Args:
             knocks: numbers of connections for which gloo may be waiting, see above. The first group
                 of a device uses the first `world_size` numbers.
+            awaited: the same for lazy groups, where the number is the other rank. gloo keeps a
+                knock until it needs it, so each of these is sent once.
 
         Returns:
             The number of sockets that had not been shut down before.
@@ -98,6 +102,9 @@ class Aborted:
                 continue
             if _is_listening(sock):
                 _knock(sock, knocks)
+                new = [peer for peer in awaited if (inode, peer) not in self._knocked]
+                if _knock(sock, new):
+                    self._knocked.update((inode, peer) for peer in new)
                 sock.close()
             else:
                 _shut_down(sock, socket.SHUT_RD)
@@ -109,19 +116,23 @@ class Aborted:
         """Make every gloo group notice that its connections have ended, see above."""
         for sock in self._sockets.values():
             _shut_down(sock, socket.SHUT_RDWR)
-        byte = torch.zeros(1, dtype=torch.uint8)
         for group in process_groups():
-            for rank in range(group.size()):
-                if rank == group.rank():
-                    continue
-                try:
-                    self._provocations.append((group.send([byte], rank, 0), byte))
-                except RuntimeError:  # the group has noticed it already
-                    pass
+            if (peers := lazy_gloo.peers_of(group)) is None:
+                self._send_byte(group, range(group.size()))
+            elif peers:  # a message may wait for its connection, which only a further round ends
+                threading.Thread(target=self._send_byte, args=(group, peers), daemon=True).start()
+
+    def _send_byte(self, group: Any, ranks: Sequence[int]) -> None:
+        byte, sent = torch.zeros(1, dtype=torch.uint8), self._provocations
+        for rank in ranks:
+            if rank != group.rank():
+                with suppress(RuntimeError):  # the group has noticed it already
+                    sent.append((group.send([byte], rank, 0), byte))
 
     def close(self) -> None:
         """Close the connections. Call this when all ranks have left the generation."""
-        self._provocations.clear()
+        self._provocations = []
+        self._knocked.clear()
         while self._sockets:
             self._sockets.popitem()[1].close()
 
@@ -390,7 +401,8 @@ def _shut_down(sock: socket.socket, how: int) -> bool:
     return True
 
 
-def _knock(listener: socket.socket, numbers: range) -> None:
+def _knock(listener: socket.socket, numbers: Sequence[int]) -> bool:
+    """Return whether all knocks have arrived."""
     try:
         address = listener.getsockname()
         for number in numbers:
@@ -399,7 +411,8 @@ def _knock(listener: socket.socket, numbers: range) -> None:
                 caller.connect(address)
                 caller.sendall(struct.pack("=q", number))
     except OSError:  # it was closed meanwhile, or its queue is full: the next call tries again
-        return
+        return False
+    return True
 
 
 # ---------------------------------------------------------------- operations that gloo has lost

@@ -15,7 +15,7 @@ from resilient.protocol.page import Page
 from resilient.state.copies.arena import Arena
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.gather import Combine, gather_words, maxima, reduce_words
+from resilient.state.gather import Combine, distinct_words, maxima, reduce_words
 from resilient.state.moving.holders import ShardMap, whole
 from resilient.state.moving.restore import RankOptions
 from resilient.state.verdict import Verdict
@@ -123,10 +123,10 @@ class RankContext:
         """Return the process group of all ranks, or None if this rank is alone."""
         return self.group() if self.world_size > 1 else None
 
-    def all_gather(self, words: list[int]) -> list[list[int]]:
-        """Return the numbers of every rank, in the order of the ranks. Collective."""
+    def distinct(self, words: list[int]) -> set[tuple[int, ...]]:
+        """Return the different numbers that the ranks have passed. Collective."""
         group = self.peers()
-        return [words] if group is None else gather_words(words, group)
+        return {tuple(words)} if group is None else distinct_words(words, group)
 
     def reduce(self, words: Sequence[int], combine: Combine = maxima) -> Sequence[int]:
         """Return the combination of the numbers of all ranks; see `reduce_words`. Collective."""

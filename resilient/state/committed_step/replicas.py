@@ -26,7 +26,7 @@ from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
-from resilient.state.gather import add_words, gather, gather_distinct, gather_words
+from resilient.state.gather import gather_distinct, gather_merged, is_sum_zero
 from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.holders import ShardMap
 from resilient.state.moving.restore import Restoration
@@ -114,7 +114,7 @@ class Replicas:
         own = [tuple(one for one in digests if one.step >= first_step) for digests in records]
         is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
         data = encode(_DigestReport(self.suspect_step, is_live, live.placement.shard, own))
-        reports = [decode(other, _DigestReport) for other in set(gather(data, group))]
+        reports = [decode(other, _DigestReport) for other in gather_merged(data, group)]
         self.suspect_step = max(report.suspect_step for report in reports)
         by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
         for report in reports:
@@ -200,7 +200,7 @@ class Replicas:
         known, registry = self._live.known_writes, self._live.registry
         declared = sorted(registry.declared.items()) if registry else []
         digest = digest_of(encode([with_checksums(its.state_dict(), k) for k, its in declared]))
-        for *words, other in self._context.all_gather([*known.state_dict().values(), digest]):
+        for *words, other in self._context.distinct([*known.state_dict().values(), digest]):
             known.learn(*words)
             if other != digest and declared:
                 raise ConfigError(
@@ -297,20 +297,16 @@ class Replicas:
     def _common_differs(self, registry: ProtectedObjects) -> bool:
         """Return whether the holders of a common shard differ. Collective.
 
-        An optimizer may keep the state of a parameter on only one of them, for example. The first
-        holder takes its digest away once for each other one, so the sum of all ranks is 0 if they
-        are equal.
+        An optimizer may keep the state of a parameter on only one of them, for example.
         """
-        context, state, sums = self._context, registry.read_tensors(), [0, 0]
+        context, state, total = self._context, registry.read_tensors(), 0
         for placement in (one for one in self._live.placements if one.component.is_common):
             belongs = in_component(placement, state.entries)
             tensors = {key: one for key, one in state.tensors().items() if belongs(key)}
             digest = id_of(encode([placement.shard, sorted(checksums_of(tensors).items())]))
             first, *others = context.shard_map.holders[placement.shard]
-            weight = -len(others) if context.rank == first else 1
-            halves = divmod(digest, 1 << 32)  # so that no sum overflows
-            sums = [total + weight * half for total, half in zip(sums, halves, strict=True)]
-        return any(add_words(sums, context.peers()))
+            total += (-len(others) if context.rank == first else 1) * digest
+        return not is_sum_zero(total, context.peers())
 
     def _set_owned(self, names: set[str]) -> None:
         """Give these objects of some ranks a component of their own, and say so. Collective."""
@@ -346,7 +342,7 @@ class Replicas:
         context.divide(shard_map)
         self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
         # If the step in progress has overwritten the committed one, the copies begin after it.
-        (first,) = max(gather_words([step if live.has_step(step) else step + 1], context.peers()))
+        (first,) = max(context.distinct([step if live.has_step(step) else step + 1]))
         self._memory.enter(place.generation, first)
         self._memory.checkpoint()
 

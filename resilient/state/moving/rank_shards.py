@@ -25,7 +25,7 @@ from torch import Tensor
 from resilient.errors import ConfigError
 from resilient.state.encoding import decode, dtype_name, encode
 from resilient.state.fingerprint import checksum, checksums_of, digest_of, with_checksums
-from resilient.state.gather import gather, gather_words
+from resilient.state.gather import distinct_words, gather
 from resilient.state.manifest import Entry, OptimizerMetadata
 from resilient.state.moving.reshard import reshard
 from resilient.state.moving.sharding import Layouts
@@ -111,8 +111,8 @@ def find_difference(
         ConfigError: the script has forgotten DDP.
     """
     summary = _summarize_live(registry, owned)
-    digests = gather_words([digest_of(msgspec.msgpack.encode(sorted(summary.items())))], group)
-    if all(its == digests[0] for its in digests):
+    digest = digest_of(msgspec.msgpack.encode(sorted(summary.items())))
+    if len(distinct_words([digest], group)) == 1:
         return ""
     if unused is not None:
         unused.drop()

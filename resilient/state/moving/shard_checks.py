@@ -17,9 +17,10 @@ from torch import Tensor
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.state.boxes import show, size_of
 from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import checksums_of, sample_of
-from resilient.state.gather import gather_distinct, gather_grouped, group_of
+from resilient.state.fingerprint import checksums_of, digest_of, sample_of
+from resilient.state.gather import gather_distinct, gather_grouped, group_of, is_large, is_sum_zero
 from resilient.state.manifest import Entry, Mesh, Scope, entry_of
+from resilient.state.moving.reshard_plan import Holders
 from resilient.state.moving.sharding import Layouts
 from resilient.state.objects.optimizers import is_counter
 from resilient.state.objects.registry import ProtectedObjects
@@ -252,19 +253,49 @@ def _find_inconsistency(state: StateSnapshot, layouts: Layouts, lost: list[str],
         holders = layout.grid.holders
         if any(len(holders.cells[cell]) > 1 for cell in holders.cells_of(rank)):
             samples[name], cells[name] = sample_of(tensor), [*holders.cells_of(rank)]
-    own = [[name, cells[name], checksum] for name, checksum in checksums_of(samples).items()]
+    own = [(name, cells[name], checksum) for name, checksum in checksums_of(samples).items()]
+    if is_large(group) and _sums_agree(own, layouts, state, group):
+        own = [checked for checked in own if not checked[1]]  # the others differ for each shard
     (gathered,) = gather_distinct([encode([lost, own])], group)
+    senders = dict(zip(reversed(gathered), reversed(range(len(gathered))), strict=True))
     first: dict[tuple[str, tuple[int, ...]], tuple[int, int]] = {}
     for data in dict.fromkeys(gathered):
-        other, (lost, checksums) = gathered.index(data), decode(data)
+        other, (lost, checksums) = senders[data], decode(data)
         if lost:
             return f"rank {other} lacks the optimizer state {lost[0]}"
         for name, its_cells, checksum in checksums:
             expected, one = first.setdefault((name, tuple(its_cells)), (checksum, other))
             if checksum != expected:
                 return f"{name} differs between the replicas on rank {one} and rank {other}"
+    return _find_gap(layouts)
+
+
+def _sums_agree(
+    own: list[tuple[str, list[int], int]], layouts: Layouts, state: StateSnapshot, group: Any
+) -> bool:
+    """Return True if all holders of each cell have the same checksum. Collective.
+
+    Args:
+        own: the name, the cells and the checksum of each tensor.
+    """
+    rank, total = dist.get_rank(group_of(group)), 0
+    for name, cells, checksum in own:
+        for cell in cells:
+            holders = layouts.tensors[state.entries[name].parameter or name].grid.holders.cells[
+                cell
+            ]
+            weight = 1 - len(holders) if rank == holders[0] else 1
+            total += weight * digest_of(encode([name, cell, checksum]))
+    return is_sum_zero(total, group)
+
+
+def _find_gap(layouts: Layouts) -> str:
+    """Return which box of a tensor no rank has, or ""."""
+    empty: dict[Holders, list[int]] = {}  # most tensors share their holders
     for name, layout in layouts.tensors.items():
-        for cell, ranks in enumerate(layout.grid.holders.cells):
-            if not ranks and size_of(box := layout.grid.box(cell)):
+        if (holders := layout.grid.holders) not in empty:
+            empty[holders] = [cell for cell, ranks in enumerate(holders.cells) if not ranks]
+        for box in map(layout.grid.box, empty[holders]):
+            if size_of(box):
                 return f"no rank has {name}{show(box)}"
     return ""

@@ -33,6 +33,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -46,7 +47,7 @@ from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.protocol.page import Page
 from resilient.state.encoding import Node, decode, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
-from resilient.state.gather import gather
+from resilient.state.gather import gather, gather_merged
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.state.objects.attributes import (
     LATE,
@@ -141,6 +142,9 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
     unrestored: dict[str, str] = {}
+
+
+_EMPTY = _Summary({}, frozenset())
 
 
 class _Restored(NamedTuple):
@@ -657,28 +661,29 @@ class RankState:
         modules = self._buffers().items()
         buffers = [f"{name}.{key}" for name, module in modules for key in module.large_fields()]
         own = _Summary(checksums, self._differing, large=frozenset([*large, *buffers]))
-        summaries = self._exchange(own if checksums or buffers else None, group)
+        gather_all = partial(gather_merged, merge=_merged)
+        summaries = self._exchange(own if checksums or buffers else None, group, gather_all)
         return sorted(self._differing.intersection(key for its in summaries for key in its.large))
 
-    def _exchange(self, own: _Summary | None, group: Any) -> list[_Summary]:
+    def _exchange(
+        self, own: _Summary | None, group: Any, gather_all: Callable[[bytes, Any], list[bytes]]
+    ) -> list[_Summary]:
         """Return the summaries of all ranks, and add the values that differ to `_differing`.
 
         Args:
             own: None: this rank has no values. If no rank has any values or buffers, this needs one
                 small collective.
+            gather_all: the collective, which returns a summary for each rank, or merged ones.
         """
-        empty, modules = _Summary({}, frozenset()), self._buffers().items()
+        modules = self._buffers().items()
         sums = {f"{name}.{key}": n for name, its in modules for key, n in its.checksums().items()}
         if sums:  # no other rank could give the buffers of a module that only some ranks have
             alone = {key for key in sums if object_of(key.removeprefix(PREFIX)) in self.of_some}
-            own = replace(own or empty, buffers=sums, differing=self._differing | alone)
+            own = replace(own or _EMPTY, buffers=sums, differing=self._differing | alone)
         found = [b"" if own is None else encode(own)]
         if group is not None and dist.is_initialized():
-            found = gather(found[0], group)
-        distinct = {
-            data: msgspec.msgpack.decode(data, type=_Summary) if data else empty
-            for data in set(found)
-        }
+            found = gather_all(found[0], group)
+        distinct = {data: _summary_of(data) for data in set(found)}
         self._differing |= _differing_in(distinct.values())
         for name, its in modules:
             its.sort(_fields_in(dict.fromkeys(self._differing), name))
@@ -850,7 +855,7 @@ class RankState:
             summary = _Summary(None, known, frozenset({*reference.earlier, *own.earlier}))
         summary = replace(summary, unrestored=self._find_unrestored(step, self._committed))
         has_news = self._committed.values or known or own is None or summary.unrestored
-        summaries = self._exchange(summary if has_news else None, group)
+        summaries = self._exchange(summary if has_news else None, group, gather)
         if self._differing != known and summary.checksums is None:
             record = self._choose()
             new = (self._differing if own is None else self._differing & own.lost) - known
@@ -1026,6 +1031,21 @@ def is_comparison_due(step: int) -> bool:
 
 def _kept_on(page: Page | None, step: int) -> list[bytes]:
     return [] if page is None else list(page.all_kept(step))
+
+
+def _summary_of(data: bytes) -> _Summary:
+    return msgspec.msgpack.decode(data, type=_Summary) if data else _EMPTY
+
+
+def _merged(encoded: Collection[bytes]) -> bytes:
+    """Return one summary that stands for these in `RankState.compare`."""
+    summaries = list(map(_summary_of, encoded))
+    buffers = {key: number for summary in summaries for key, number in summary.buffers.items()}
+    large = frozenset[str]().union(*(summary.large for summary in summaries))
+    merged = _Summary(
+        summaries[0].checksums, _differing_in(summaries), buffers=buffers, large=large
+    )
+    return encode(merged)
 
 
 def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:

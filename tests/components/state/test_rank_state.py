@@ -13,6 +13,7 @@ import threading
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import reduce
 from pathlib import Path
 
 import numpy
@@ -376,15 +377,20 @@ class Ranks:
         self._monkeypatch.setattr(rank_state.dist, "is_initialized", lambda: True)
         sent: list[bytes] = []
 
-        def stop(data, group):
+        def stop(data, group, merge=None):
             sent.append(data)
             raise InterruptedError
 
+        def merged(data, group, merge):
+            return [reduce(lambda one, other: merge([one, other]), sent)]  # as in a large group
+
         self._monkeypatch.setattr(rank_state, "gather", stop)
+        self._monkeypatch.setattr(rank_state, "gather_merged", stop)
         for state in self.states:
             with pytest.raises(InterruptedError):
                 collective(state, "group")
         self._monkeypatch.setattr(rank_state, "gather", lambda data, group: sent)
+        self._monkeypatch.setattr(rank_state, "gather_merged", merged)
         for state in self.states:
             collective(state, "group")
 

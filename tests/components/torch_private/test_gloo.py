@@ -25,11 +25,12 @@ OUT_S = 3.0
 
 WORKER = """
 import os, signal, sys, time
+from concurrent.futures import ThreadPoolExecutor
 import torch, torch.distributed as dist
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.errors import Interrupted
-from resilient.torch_private import gloo
+from resilient.torch_private import gloo, lazy_gloo
 from resilient.devices import groups
 from resilient.process.agent_client import AgentClient
 
@@ -39,6 +40,9 @@ client.send(ev.WorkerReady(wire.SELF))
 start, _ = client.next_order()
 mode = os.environ["MODE"]
 gloo.leave_lost_operations(client.is_aborting)
+if mode == "lazy":
+    os.environ[lazy_gloo.VARIABLE] = "1"
+lazy_gloo.prepare(start.world_size)
 if mode == "lost operation":  # nothing ever ends the wait of gloo's own thread
     gloo.Aborted.shut_down = gloo.Aborted.provoke = lambda *_: 0
 
@@ -85,6 +89,12 @@ try:
         if start.rank == 2:
             stop()
         group = dist.new_group([0, 1, 2, 3])
+    if mode == "lazy":  # the ports decide who waits for a connection, so this needs several groups
+        unused = [dist.new_group() for _ in range(6)]
+        if start.rank == 2:
+            stop()
+        with ThreadPoolExecutor(len(unused)) as pool:
+            list(pool.map(lambda group: dist.recv(torch.ones(1), 2, group), unused))
     where = "collective"
     for _ in range(5):
         dist.all_reduce(torch.ones(1000))
@@ -119,7 +129,9 @@ def is_stopped(worker: Worker) -> bool:
     return status.split()[0] == "T"
 
 
-@pytest.mark.parametrize("mode", ["collective", "lost operation", "store", "connect", "new group"])
+@pytest.mark.parametrize(
+    "mode", ["collective", "lost operation", "store", "connect", "new group", "lazy"]
+)
 def test_blocked_threads_come_out_and_form_a_new_world(
     tmp_path: Path, warm: WarmServer, mode: str
 ) -> None:
