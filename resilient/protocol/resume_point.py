@@ -223,46 +223,46 @@ class Choice:
         Args:
             unless_up_to: a shard is left out if a rank up to this one has it.
         """
-        groups = ((ranks, (label,)) for ranks, label in self.labels if ranks[0] <= unless_up_to)
-        low = (_part(group, group[0][0], min(group[0][1], unless_up_to)) for group in groups)
-        lacking = full(self.num_shards) & ~_shards_in(label for _, (label,) in low)
-        by_shard = _by_shard([pair for pair in self.labels if pair[0][1] > unless_up_to])
+        groups = ((ranks, (label,)) for ranks, label in self.labels)
+        low = (label for group in groups for label in copies_of([group], (0, unless_up_to)))
         return {
-            shard: sorted({rank for ranks, _ in by_shard[shard] for rank in ranks})
-            for shard in iterate(lacking)
+            shard: sorted({rank for ranks, _ in self._having(shard) for rank in ranks})
+            for shard in iterate(full(self.num_shards) & ~_shards_in(low))
         }
 
     def copy_of(self, shard: int, rank: int) -> StateCopy:
         """Return the copy that one of the `holders` of a shard gives."""
-        labels = (label for ranks, label in self._by_shard[shard] if rank in ranks)
+        labels = (label for ranks, label in self._having(shard) if rank in ranks)
         return max(labels, key=_preference).of_shard(shard)
 
     def givers(self, shard: int) -> dict[int, StateCopy]:
         """Return the ranks that give a shard in a restore, ascending, with their copies."""
-        copies = self._by_shard[shard]
-        if len(copies) == 1:
+        if len(copies := self._having(shard)) == 1:
             return dict.fromkeys(copies[0][0], copies[0][1].of_shard(shard))
-        copies = sorted(copies, key=lambda pair: _preference(pair[1]))
+        copies.sort(key=lambda pair: _preference(pair[1]))
         found: dict[int, StateCopy] = {}
         for ranks, label in copies:
             if label.distance == copies[-1][1].distance:
                 found |= dict.fromkeys(ranks, label.of_shard(shard))
         return dict(sorted(found.items()))
 
+    def _having(self, shard: int) -> list[tuple[range, StateCopy]]:
+        """Return the holders of a shard, with the labels of their groups."""
+        found = []
+        for (first, last), label in self._by_shard[shard]:
+            own = first + shard - label.shard
+            found.append(
+                (range(own, own + 1) if label.is_spread else range(first, last + 1), label)
+            )
+        return found
+
     @cached_property
-    def _by_shard(self) -> dict[int, list[tuple[range, StateCopy]]]:
-        return _by_shard(self.labels)
-
-
-def _by_shard(labels: _Labels) -> dict[int, list[tuple[range, StateCopy]]]:
-    """Return the holders of each shard, with the labels of their groups."""
-    found: dict[int, list[tuple[range, StateCopy]]] = {}
-    for (first, last), label in labels:
-        of_all = range(first, last + 1), label
-        for rank, shard in enumerate(label.shards, first):
-            pair = (range(rank, rank + 1), label) if label.is_spread else of_all
-            found.setdefault(shard, []).append(pair)
-    return found
+    def _by_shard(self) -> list[_Labels]:
+        found: list[_Labels] = [[] for _ in range(self.num_shards)]
+        for pair in self.labels:
+            for shard in pair[1].shards:
+                found[shard].append(pair)
+        return found
 
 
 def _preference(state_copy: StateCopy) -> tuple[int, bool, int]:

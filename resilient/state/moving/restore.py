@@ -39,12 +39,12 @@ from resilient.state.moving import holders, rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.holders import ShardMap, pieces_of
 from resilient.state.moving.routes import (
+    Givers,
     Need,
     Route,
     in_groups,
     inherit,
     rounds_of,
-    with_one_reader,
 )
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
@@ -97,7 +97,7 @@ class _OldDivision(NamedTuple):
     divided_step: int
 
 
-class _Report(msgspec.Struct, frozen=True, array_like=True):
+class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The report that a rank sends to all other ranks before the state is moved.
 
     Attributes:
@@ -386,7 +386,7 @@ class Restoration:
             ConfigError: the objects differ from those that were saved.
         """
         chosen = self._choose(step)
-        mine = {shard: its[self._rank] for shard, its in chosen.items() if self._rank in its}
+        mine = chosen.of_rank(self._rank)
         if not any(its.is_live for its in mine.values()):
             holdings.give_up_own()
         parts = {shard: self._open(label, holdings, chosen) for shard, label in mine.items()}
@@ -510,8 +510,7 @@ class Restoration:
         if self.options[0].local_group is not None and not self._old_id:
             found = {0: self._copy_within_groups(parts.get(0), chosen[0], memory)}
         else:
-            givers = {shard: list(by_rank) for shard, by_rank in chosen.items()}
-            found = self._copy(parts, Need(givers, wanted), memory)
+            found = self._copy(parts, Need(chosen, wanted), memory)
         if sends_own and not all(offer and offer.is_live for offer in offers):
             holdings.give_up_own()
             if self.is_divided_alike or self._division is not StateDivision.BY_RANK:
@@ -558,7 +557,7 @@ class Restoration:
         copies = {key: memory_for(key, entries[key]).copy_(tensor) for key, tensor in foreign}
         return part._replace(tensors=part.tensors | copies)
 
-    def _choose(self, step: int) -> dict[int, dict[int, StateCopy]]:
+    def _choose(self, step: int) -> Givers:
         """Return the ranks that give each shard, with the labels of their copies."""
         labels = (starmap(StateCopy, report.labels) for report in self._reports)
         held = groups_of(enumerate(map(tuple, labels)))
@@ -572,13 +571,8 @@ class Restoration:
         if (choice := choose_copies(held)) is None:
             raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
         self.reads_memory = choice.distance == DISTANCES["memory"]
-        wanting = self.shard_map.holders
-        chosen = {
-            shard: with_one_reader(choice.givers(shard), wanting.get(shard, ()))
-            for shard in range(choice.num_shards)
-        }
-        given = (label for givers in chosen.values() for label in givers.values())
-        self.reads_arena = any(label.source == "arena" for label in given)
+        chosen = Givers(choice, self.shard_map.holders)
+        self.reads_arena = chosen.gives_arena()
         return chosen
 
     def _copy(self, parts: Mapping[int, Part], need: Need, memory: Memory) -> dict[int, Part]:

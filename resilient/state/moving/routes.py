@@ -5,11 +5,13 @@ All ranks compute this from the same labels, so they need no further message to 
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Sequence
-from itertools import chain, cycle
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from itertools import chain, cycle, groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 from resilient.protocol.model import StateCopy
+from resilient.protocol.resume_point import Choice, copies_of
 from resilient.state.moving.reshard_plan import FEW
 
 
@@ -51,6 +53,41 @@ def with_one_reader(
     return {rank: its for rank, its in givers.items() if rank == reader or rank not in readers}
 
 
+class Givers(Mapping[int, dict[int, StateCopy]]):
+    """For each shard, the ranks that give it, ascending, with the labels of their copies.
+
+    An entry is computed when it is needed, because a rank needs few of them.
+
+    Args:
+        wanting: the ranks that hold each new shard.
+    """
+
+    def __init__(self, choice: Choice, wanting: Mapping[int, Sequence[int]]) -> None:
+        self.choice, self._wanting = choice, wanting
+
+    def __getitem__(self, shard: int) -> dict[int, StateCopy]:
+        return with_one_reader(self.choice.givers(shard), self._wanting.get(shard, ()))
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(range(len(self)))
+
+    def __len__(self) -> int:
+        return self.choice.num_shards
+
+    def of_rank(self, rank: int) -> dict[int, StateCopy]:
+        """Return the labels of the copies that a rank gives, by shard, ascending."""
+        groups = [((first, last), (label,)) for (first, last), label in self.choice.labels]
+        held = (label for group in groups for label in copies_of([group], (rank, rank)))
+        givers = {shard: self[shard] for shard in sorted({s for one in held for s in one.shards})}
+        return {shard: by_rank[rank] for shard, by_rank in givers.items() if rank in by_rank}
+
+    def gives_arena(self) -> bool:
+        """Return whether any shard comes from the arena of a dead rank."""
+        arenas = (label for _, label in self.choice.labels if label.source == "arena")
+        given = (self[shard].values() for label in arenas for shard in label.shards)
+        return any(label.source == "arena" for labels in given for label in labels)
+
+
 class Route(NamedTuple):
     """The ranks that send a shard, and those that receive it. Both are ascending."""
 
@@ -62,7 +99,7 @@ class Need(NamedTuple):
     """The ranks that have each shard, and for each component the shard that each rank wants, or
     -1."""
 
-    givers: Mapping[int, Sequence[int]]
+    givers: Mapping[int, Collection[int]]
     wanted: Sequence[Sequence[int]]
 
 
@@ -78,11 +115,12 @@ def rounds_of(need: Need, nodes: Sequence[int]) -> list[dict[int, Route]]:
     Args:
         nodes: the node of each rank.
     """
-    have = {shard: set(ranks) for shard, ranks in need.givers.items()}
     lacking: dict[int, list[int]] = {}
-    for rank, shard in sorted(set(chain.from_iterable(map(enumerate, need.wanted)))):
-        if shard >= 0 and rank not in have[shard]:
-            lacking.setdefault(shard, []).append(rank)
+    have: dict[int, set[int]] = {}
+    for shard, ranks in _wanting(need.wanted):
+        givers = need.givers[shard]
+        if missing := set(ranks).difference(givers):
+            lacking[shard], have[shard] = sorted(missing), set(givers)
     rounds = []
     while lacking:
         routes = {}
@@ -98,6 +136,14 @@ def rounds_of(need: Need, nodes: Sequence[int]) -> list[dict[int, Route]]:
         rounds.append(routes)
         lacking = {shard: ranks for shard, ranks in lacking.items() if ranks}
     return rounds
+
+
+def _wanting(wanted: Sequence[Sequence[int]]) -> Iterator[tuple[int, list[int]]]:
+    """Yield each shard of `Need.wanted` with the ranks that want it."""
+    pairs = sorted(chain.from_iterable(map(enumerate, wanted)), key=itemgetter(1))
+    for shard, of_shard in groupby(pairs, key=itemgetter(1)):
+        if shard >= 0:
+            yield shard, [rank for rank, _ in of_shard]
 
 
 def in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[Need]:
