@@ -242,12 +242,25 @@ def compare(
     if known.uneven != plan.mesh and (uneven := _uneven_stage(stages, plan)):
         known = replace(known, uneven=plan.mesh)
         reports.append(uneven)
-    has_standby, num_reported = bool(slow) and known.replaces and _has_standby(job), 0
+    known, of_nodes = _report_slow_nodes(known, slow, stages, job, now_s)
+    return known, reports + of_nodes
+
+
+def _report_slow_nodes(
+    known: SlowRanks,
+    slow: Mapping[int, float],
+    stages: Mapping[int, Sequence[RankWork]],
+    job: JobState,
+    now_s: float,
+) -> tuple[SlowRanks, list[SlownessReport]]:
+    """Report the nodes of these slow ranks, and choose their remedies."""
+    plan, reports = job.plan, list[SlownessReport]()
+    assert plan is not None
+    has_standby = bool(slow) and known.replaces and _has_standby(job)
     for ranks in _by_node(slow, plan).values():
         is_new = any(known.slow.get(rank) != plan.generation for rank in ranks)
         remedy = _choose_remedy(known, ranks, plan, now_s, has_standby=has_standby)
-        if (is_new and num_reported < MAX_REPORTED_NODES) or remedy is Remedy.OTHER_NODE:
-            num_reported += 1
+        if (is_new and len(reports) < MAX_REPORTED_NODES) or remedy is Remedy.OTHER_NODE:
             others = [its for its in stages[_stage_of(ranks[0], plan)] if its.rank not in slow]
             known, report = _relieve(known, ranks, others, remedy, job, now_s)
             reports.append(report)
