@@ -368,6 +368,13 @@ class WorkMeasured(Message, frozen=True):
     ranks: tuple[RankWork, ...]
 
 
+class NodesSilent(Message, frozen=True):
+    """The agents of these nodes have missed the pings of another one. The journal leaves this event
+    out."""
+
+    nodes: tuple[str, ...]
+
+
 class WorkerSlow(Message, frozen=True):
     """Ranks of a node, or of a pipeline stage, need more time for their work than the other ranks.
 
@@ -558,6 +565,7 @@ Event = (
     | ServicesUsed
     | StacksRead
     | WorkMeasured
+    | NodesSilent
     | WorkerSlow
     | PaceMeasured
     | RoomForSpares

@@ -54,6 +54,7 @@ class Leading:
         took_over: takes the first state of the coordinator, the information from which it was made,
             and the time.
         found_slow: takes the news of ranks that have become slow, or normal again.
+        doubt: takes the names of nodes that other agents cannot reach.
         stopped: is called when the rendezvous says that this node is no longer the leader.
         fail: takes an error that ends the job on this node.
     """
@@ -70,6 +71,7 @@ class Leading:
         on_decision: OnDecision,
         took_over: OnTakeOver,
         found_slow: Callable[[SlownessReport], None],
+        doubt: Callable[[Iterable[str]], None],
         stopped: Callable[[], None],
         fail: Callable[[Exception], None],
     ) -> None:
@@ -80,6 +82,7 @@ class Leading:
         self._stores = stores
         self._on_decision, self._took_over = on_decision, took_over
         self._found_slow, self._stopped, self._fail = found_slow, stopped, fail
+        self._doubt = doubt
         self._tasks: set[asyncio.Task[None]] = set()
         self._new_changes: list[ch.Change] = []
         self._waiting: deque[leader.LeaderEvent] = deque()
@@ -196,6 +199,8 @@ class Leading:
                     self._loop.call_soon(self._open_store, generation)
                 case SlownessReport():
                     self._found_slow(effect)
+                case ev.NodesSilent(nodes):
+                    self._doubt(self.state.nodes.keys() & nodes)
                 case leader.Stopped():
                     self.stop()
                     self._stopped()

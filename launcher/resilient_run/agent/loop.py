@@ -19,7 +19,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -55,6 +55,7 @@ from resilient_run.checkpoints.upload import CheckpointCopies
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.log import NodeArrived
 from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
@@ -62,6 +63,7 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import EXIT_CODES, exit_code
 from resilient_run.health.threads import in_thread
 from resilient_run.network import addresses, names, peers
+from resilient_run.network.neighbours import Neighbours
 from resilient_run.options import Options
 from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
@@ -212,12 +214,8 @@ class Agent:
                 sharing.QUESTION: self.compiler_cache.answer,
             },
         )
-        self.peers = peers.Peers(
-            self._hello,
-            self._key,
-            dead=lambda peer: self.feed(nm.PeerDied(peer)),
-            silent=lambda silent_s, num_peers: self.feed(nm.PeersSilent(silent_s, num_peers)),
-            ttl_s=options.rendezvous.ttl_s,
+        self.neighbours = Neighbours(
+            self._hello, self._key, self._members, self.feed, options.rendezvous.ttl_s
         )
         workers = {
             its.worker: WorkerReport(its.worker, Status.STARTING, its.slot)
@@ -450,7 +448,7 @@ class Agent:
 
     async def _leave(self) -> None:
         """End all workers of this node, and then tell the other nodes."""
-        self.peers.close()
+        self.neighbours.close()
         self.node_tests.close()
         self.compiler_cache.close()
         if self.leading is not None:
@@ -779,6 +777,7 @@ class Agent:
             on_decision=self._on_decision,
             took_over=self._took_over,
             found_slow=self._tell_slow,
+            doubt=self.neighbours.doubt,
             stopped=self.meeting.campaign,
             fail=self._end_with,
         )
@@ -852,19 +851,12 @@ class Agent:
     def _on_nodes_changed(self) -> None:
         assert self.meeting is not None
         self.node_tests.note_nodes(self.meeting.addresses)
-        self._watch_peers()
+        if not self._done.done():
+            self.neighbours.note_change()
 
-    def _watch_peers(self) -> None:
-        """Connect to the agents that this one has to watch.
-
-        The leader watches all other nodes, and each of them watches the leader.
-        """
-        if self.meeting is None or self._done.done():
-            return
-        nodes, leader = self.meeting.addresses, self.meeting.leader
-        if leader != self.options.node:
-            nodes = {leader: nodes[leader]} if leader in nodes else {}
-        self.peers.watch(k for name, k in nodes.items() if name != self.options.node)
+    def _members(self) -> tuple[Mapping[str, NodeArrived], str | None]:
+        """Return the nodes that have a lease, and the name of the leader."""
+        return (self.meeting.addresses, self.meeting.leader) if self.meeting else ({}, None)
 
     def _tell_dead(self, name: str) -> None:
         if not self._done.done():

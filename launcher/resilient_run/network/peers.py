@@ -6,7 +6,7 @@ counts as dead only if its port refuses the connection, or if another program an
 from a firewall proves nothing. Silence does not prove anything either. It is only reported, and
 decisions/cluster/liveness.py decides what it means.
 
-The leader keeps a connection to every other agent. Every other agent keeps one to the leader. Each
+An agent keeps a connection to each of the few agents that it watches (neighbours.py). Each
 connection begins with the handshake of rendezvous/tcp/handshake.py, because an agent
 tells nothing about itself or the job to a program that is not part of the job.
 
@@ -216,8 +216,7 @@ class Peers:
         dead: is called once when an agent has certainly died.
         silent: is called again and again while any agent misses its pings. It gets the seconds
             without an answer of each such agent, and the number of all agents that are watched.
-        ttl_s: the time that a lease lasts. A long lease makes the pings rarer, because the leader
-            of a large job spends most of its time on them.
+        ttl_s: the time that a lease lasts. A long lease makes the pings rarer.
     """
 
     def __init__(

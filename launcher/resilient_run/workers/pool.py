@@ -938,7 +938,8 @@ class WorkerPool:
         found = self._memory.checkpoints()
         if self.options.memory_checkpoint_every == 0:  # report only steps that are not on disk
             found = [its for its in found if its.step > (self._memory.persisted_step or -1)]
-        state_copies = in_runs(its.label for its in (*found, *self._arenas.orphans().values()))
+        labels = [checkpoint.label for checkpoint in found]
+        state_copies = in_runs([*labels, *(one.label for one in self._arenas.orphans().values())])
         if state_copies != self._reported_checkpoints:
             self._reported_checkpoints = state_copies
             self._see(ev.CheckpointsInMemory(self.options.node, state_copies))

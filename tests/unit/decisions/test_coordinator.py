@@ -66,6 +66,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.StacksRead(0, (RankStack(0, "load", "data.py:7"),)),
         ev.WorkMeasured("n0", 0, (ev.RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0),)),
         ev.WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),
+        ev.NodesSilent(("n1",)),
         ev.PaceMeasured(0.1),
         ev.RoomForSpares("n0", has_room=False),
         ev.HealthCheckFailed(Slot("n0", 0), "bad"),

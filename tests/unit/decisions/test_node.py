@@ -313,7 +313,8 @@ def test_a_node_that_is_cut_off_alone_does_not_wait_as_long_as_orphans() -> None
 
     agent = Agent(ends_s=10.0)
     agent.enter(plan(0, "n0", "n1"))
-    assert silent("n1", CONFIG.ttl_s) == [], "with a lease, the leader decides"
+    told = [nm.Advise(ev.NodesSilent(("n1",)))]
+    assert silent("n1", CONFIG.ttl_s) == told, "with a lease, the leader decides"
     assert agent.at(8.0) == [GOES_ON]
     assert silent("n1", CONFIG.ttl_s - 1) == silent("standby", CONFIG.ttl_s) == []
     reason = "no answer from node n1 while the lease could not be renewed"
@@ -928,3 +929,14 @@ def test_a_signal_that_the_script_does_not_handle_is_reported_at_once() -> None:
     agent.tell(nm.ScriptHandles((15,)))
     agent.tell(nm.Signalled(2))
     assert outbox(agent) == [ev.DrainRequested(2, node="n0")]
+
+
+def test_a_node_names_its_silent_neighbours_to_the_leader_once_in_a_lease_time() -> None:
+    agent = Agent()
+    agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))
+    agent.tell(nm.ReportsStored(1))
+    silent = nm.PeersSilent({ch.NodeArrived(name, 1, 2): 1.0 for name in ("n1", "n2")}, 3)
+    told = []
+    for agent.now_s in range(12):
+        told += [(agent.now_s, effect) for effect in agent.tell(silent)]
+    assert told == [(now_s, nm.Advise(ev.NodesSilent(("n2",)))) for now_s in (0, 10)]

@@ -177,7 +177,7 @@ class Stopped(Struct, frozen=True):
     """This agent does not lead any more. Its later decisions have no effect."""
 
 
-LeaderEffect = Write | ev.OpenStore | SlownessReport | Stopped
+LeaderEffect = Write | ev.OpenStore | SlownessReport | ev.NodesSilent | Stopped
 
 
 class LeaderDecision(NamedTuple):
@@ -538,6 +538,8 @@ def _reported(turn: _Turn, change: ch.Reported) -> None:
                         turn.tell(report.event)
                 turn.read[change.node] = change.number
                 turn.forget_backlog(change.node)
+    elif isinstance(change.event, ev.NodesSilent):
+        turn.effects.append(change.event)  # the agent finds out by its own pings
     elif isinstance(change.event, ev.WorkMeasured):
         if turn.state.slow_ranks is not None and turn.state.job is not None:
             turn.set(slow_ranks=turn.state.slow_ranks.with_summary(change.event))

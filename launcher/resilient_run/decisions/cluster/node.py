@@ -321,11 +321,13 @@ def _peer_died(state: NodeState, event: nm.PeerDied, now_s: float) -> _Result:
 
 def _peers_silent(state: NodeState, event: nm.PeersSilent, now_s: float) -> _Result:
     """Let the leader remove the nodes that keep their leases but cannot be reached, or else its own
-    node."""
-    if state.leadership.own_term is None or state.lease.abstains:
+    node. Any other node tells the leader of them."""
+    if state.leadership.own_term is None:
+        return _tell_of_silence(state, event, now_s)
+    if state.lease.abstains:
         return state, [], ""
     by_name = {peer.node: its_s for peer, its_s in event.silent_s.items()}
-    verdict = judge_silence(by_name, event.num_peers, state.config.ttl_s)
+    verdict = judge_silence(by_name, event.num_peers, state.config.ttl_s, event.doubted)
     if verdict.abstains:
         why = "most other nodes cannot be reached: it is this one that is cut off"
         return state.with_lease(abstains=True), [nm.Say(why), nm.Abstain()], why
@@ -336,6 +338,17 @@ def _peers_silent(state: NodeState, event: nm.PeersSilent, now_s: float) -> _Res
             state, said, _ = _say_once(state, f"{who} cannot be reached: continuing without it")
             effects += [*said, nm.Expel(peer, state.leadership.own_term)]
     return state, effects, ""
+
+
+def _tell_of_silence(state: NodeState, event: nm.PeersSilent, now_s: float) -> _Result:
+    """Name the silent nodes to the leader. They are repeated once in each lease time."""
+    silent = {peer.node for peer in event.silent_s} - {state.leadership.leader}
+    told = {n: at_s for n, at_s in state.told_silent.items() if now_s < at_s + state.config.ttl_s}
+    new = tuple(sorted(silent - told.keys()))
+    if not new or state.leadership.leader == state.config.node or _has_lost_lease(state, now_s):
+        return state, [], ""
+    state = replace(state, told_silent=told | dict.fromkeys(new, now_s))
+    return state, [nm.Advise(ev.NodesSilent(new))], "tells the leader of silent nodes"
 
 
 # ---------------------------------------------------------------- leadership and the stream
@@ -372,6 +385,8 @@ def _leader_changed(state: NodeState, change: ch.LeaderChanged, now_s: float) ->
     if change.term > state.leadership.newest_term:
         # The new leader gets the inventory of this node, and decides again.
         state = state.with_leadership(newest_term=change.term).with_lease(deferred=())
+    if change.node is not None:
+        state = state.with_leadership(leader=change.node)
     own_term = state.leadership.own_term
     mine = change.node == state.config.node and change.term == own_term
     if own_term is None or mine or change.term < own_term:

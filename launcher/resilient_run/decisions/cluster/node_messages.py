@@ -137,11 +137,13 @@ class PeersSilent(Struct, frozen=True):
 
     Attributes:
         silent_s: for each of these agents, how long it has not answered.
-        num_peers: the number of all agents that this one watches.
+        num_peers: the number of the agents that this one always watches.
+        doubted: the further ones, which it watches because other agents cannot reach them.
     """
 
     silent_s: Mapping[ch.NodeArrived, float]
     num_peers: int
+    doubted: frozenset[str] = frozenset()
 
 
 class WritersProbed(Struct, frozen=True):

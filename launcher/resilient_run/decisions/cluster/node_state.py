@@ -157,7 +157,7 @@ class Leadership(Struct, frozen=True):
 
     Attributes:
         own_term: the term in which this node leads; None if it does not lead.
-        newest_term: the term of the newest leader.
+        newest_term, leader: the term and the node of the newest leader.
         last_order: (term, number) of the newest order that was carried out.
         inventory_reported: (incarnation, term) for which the inventory was last reported.
     """
@@ -166,6 +166,7 @@ class Leadership(Struct, frozen=True):
     newest_term: int = 0
     last_order: tuple[int, int] = (0, 0)
     inventory_reported: tuple[int, int] | None = None
+    leader: str = ""
 
 
 class KnownPlans(Struct, frozen=True):
@@ -324,6 +325,7 @@ class NodeState(Struct, frozen=True):
         footprint: the device and the state size of a rank, from which its time to leave follows.
         update: the newest revision of an update that this node has read.
         said: the lines that the user has got since the last registration. None is printed twice.
+        told_silent: when this node has named each silent node to the leader.
         closed: the job is over for this node.
     """
 
@@ -345,6 +347,7 @@ class NodeState(Struct, frozen=True):
     footprint: Footprint = Footprint()
     update: Update | None = None
     said: frozenset[str] = frozenset()
+    told_silent: Mapping[str, float] = {}
     closed: bool = False
 
     def with_arrival(self, **changes: Any) -> NodeState:

@@ -1011,6 +1011,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
     ev.WorkMeasured: _always(_no),
+    ev.NodesSilent: _always(_no),
     ev.WorkerSlow: _row(
         _no, slow_remedies.begin,   _no,          _no,          _no,          _no),
     ev.PaceMeasured: _always(_pace),

@@ -15,8 +15,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from resilient_run.decisions.cluster import liveness
+from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.log import NodeArrived
 from resilient_run.network import names, peers
+from resilient_run.network.neighbours import Neighbours
 from resilient_run.network.peers import AgentHello, Connection, Listener, Peers, dial, reaches
 from resilient_run.rendezvous.tcp.protocol import GREETING
 from tests.components.timeouts import lift_timeouts
@@ -519,3 +522,26 @@ def test_names_on_one_host_differ_within_a_job() -> None:
     assert again.name == "host"
     for name in (two, other, again):
         name.close()
+
+
+def test_a_leader_pings_a_node_outside_of_its_sample_only_after_a_doubt(no_pings) -> None:
+    async def test() -> None:
+        nodes, listeners, callers, events = {}, {}, [], []
+        for name in (f"n{index}" for index in range(liveness.NUM_NEAR_LEADER + 8)):
+            hello = lambda name=name: callers.append(name) or AgentHello(name, 1)  # noqa: E731
+            listeners[name] = Listener(hello, lambda: KEY)
+            nodes[name] = NodeArrived(name, 1, 1, await listeners[name].start("127.0.0.1"))
+        sample = liveness.watched_by("n0", "n0", nodes)
+        far = min(nodes.keys() - sample - {"n0"})
+        listeners[far].close()
+        leader = Neighbours(lambda: ME, lambda: KEY, lambda: (nodes, "n0"), events.append, 1000.0)
+        leader.note_change()
+        await wait_until_async(lambda: set(callers) >= sample, "the sample is connected")
+        assert (set(callers), events) == (sample, [])
+        leader.doubt([far])
+        await wait_until_async(lambda: events, "the leader has tried this node")
+        assert events == [nm.PeerDied(nodes[far])]
+        for closing in leader, *listeners.values():
+            closing.close()
+
+    asyncio.run(test())

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
 import pytest
 
 from resilient.errors import RendezvousError
+from resilient.protocol import events as ev
 from resilient.protocol.model import Config
-from resilient_run.agent.leading import Leading
+from resilient_run.agent.leading import MAX_NODES_IN_LOOP, Leading
 from resilient_run.agent.session import Presence, RendezvousSession
+from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.job_store import JobStore
 from resilient_run.decisions.cluster.log import Change
-from resilient_run.rendezvous import Compacted
+from resilient_run.rendezvous import Compacted, Lease
 from resilient_run.rendezvous.local import LocalRendezvous
-from tests.support.waiting import wait_until_async
+from tests.support.waiting import ENDLESS_S, wait_until_async
 
 
 class Forgetful(LocalRendezvous):
@@ -81,7 +84,8 @@ def test_a_leader_that_has_missed_reports_ends_its_term(error: Exception) -> Non
         term = await rendezvous.campaign(lease)
         leading = Leading(
             rendezvous, lease, term, Config(), None, Mock(), on_decision=Mock(), took_over=Mock(),
-            found_slow=Mock(), stopped=lambda: ends.append("stopped"), fail=ends.append,
+            found_slow=Mock(), doubt=Mock(), stopped=lambda: ends.append("stopped"),
+            fail=ends.append,
         )  # fmt: skip
         leading.start()
         await wait_until_async(lambda: ends, "the term ends")
@@ -89,3 +93,44 @@ def test_a_leader_that_has_missed_reports_ends_its_term(error: Exception) -> Non
         await rendezvous.close()
 
     asyncio.run(test())
+
+
+async def lead_many_nodes(rendezvous: LocalRendezvous, **calls) -> tuple[Leading, list[Lease]]:
+    """Return a leader that has read the arrivals of so many nodes that it decides in a thread."""
+    names = [f"node-{index}" for index in range(MAX_NODES_IN_LOOP + 1)]
+    leases = [await rendezvous.register(name, 1) for name in names]
+    term = await rendezvous.campaign(leases[0])
+    names = "on_decision", "took_over", "found_slow", "doubt", "stopped", "fail"
+    calls = {name: Mock() for name in names} | calls
+    leading = Leading(rendezvous, leases[0], term, Config(), None, Mock(), **calls)
+    leading.start()
+    await wait_until_async(lambda: len(leading.state.nodes) == len(leases), "it has read them")
+    return leading, leases
+
+
+def test_a_long_decision_lets_the_event_loop_run_and_keeps_the_order(monkeypatch) -> None:
+    may_end, step, waits = threading.Event(), leader.step, []
+
+    def long_step(*arguments):
+        waits.append(threading.current_thread())
+        assert waits[-1] is not threading.main_thread() and may_end.wait(ENDLESS_S)
+        return step(*arguments)
+
+    async def test() -> None:
+        rendezvous, doubts, errors = LocalRendezvous(JobStore(ttl_s=1000.0)), [], []
+        leading, leases = await lead_many_nodes(rendezvous, doubt=doubts.extend, fail=errors.append)
+        monkeypatch.setattr(leader, "step", long_step)
+        for lease in leases[1:4]:
+            await rendezvous.advise(lease, ev.NodesSilent((lease.node, "a stranger")))
+            await wait_until_async(lambda: waits, "the decision has begun")
+        await rendezvous.keep_alive(leases[0])
+        may_end.set()
+        await wait_until_async(lambda: len(doubts) == 3 or errors, "it has handled all reports")
+        assert (doubts, errors) == ([lease.node for lease in leases[1:4]], [])
+        leading.stop()
+        await rendezvous.close()
+
+    try:
+        asyncio.run(test())
+    finally:
+        may_end.set()
