@@ -18,7 +18,7 @@ from common import ROOT
 
 sys.path.insert(0, str(ROOT))
 
-from tests.simulation.large_job import LAYOUTS, RACK_NODES, LargeJob
+from tests.simulation.scale.large_job import LAYOUTS, RACK_NODES, LargeJob
 
 LIMIT_S = {1000: 0.5, 4000: 2.5, 12000: 10.0}
 

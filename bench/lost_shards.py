@@ -46,14 +46,14 @@ def events_of(out: Path, point: str) -> list[Event]:
 class Job:
     """The agents of a job. The first one serves the rendezvous, and is never killed."""
 
-    def __init__(self, out: Path, script: Sequence[str]) -> None:
+    def __init__(self, out: Path, script: Sequence[str], num_nodes: int = 2) -> None:
         out.mkdir()
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
         self.out = out
         self.agents: list[psutil.Popen] = []
         self._command = [
-            sys.executable, "-m", "resilient_run", "--nnodes=2", "--rdzv-backend=c10d",
+            sys.executable, "-m", "resilient_run", f"--nnodes={num_nodes}", "--rdzv-backend=c10d",
             f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=bench", *script, f"--out={out}",
         ]  # fmt: skip
 
@@ -61,7 +61,9 @@ class Job:
         variables = environment(TMPDIR=str(self.out), CUDA_VISIBLE_DEVICES="")
         with (self.out / "output.txt").open("ab") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-            self.agents.append(psutil.Popen(self._command, env=variables, **streams))
+            # Linux divides the processors among sessions, so the agents must not share one.
+            agent = psutil.Popen(self._command, env=variables, start_new_session=True, **streams)
+            self.agents.append(agent)
 
     def kill_node(self, index: int) -> None:
         agent = self.agents.pop(index)
@@ -151,8 +153,12 @@ def report(ours: Path, plain: Path, losses: Sequence[tuple[int, float]], healthy
         times_s = step_times_s(out, healthy)
         error_s = statistics.stdev(times_s) / len(times_s) ** 0.5
         print(f"healthy step with {out.name}: {statistics.fmean(times_s):.3f} ± {error_s:.3f} s")
+    compare_bits(ours, plain)
+
+
+def compare_bits(ours: Path, plain: Path) -> None:
     digests = [{its.rank: its.digest for its in events_of(out, "ended")} for out in (ours, plain)]
-    if digests[0] != digests[1]:
+    if digests[0] != digests[1] or not digests[0]:
         raise SystemExit("the final parameters differ from those of torchrun")
     print("the final parameters have the same bits as with torchrun")
 

@@ -1,4 +1,4 @@
-"""The training that lost_shards.py measures: a transformer with FSDP2 and AdamW, on the CPU.
+"""The training of lost_shards.py and many_ranks.py: a transformer with FSDP2 and AdamW, on CPUs.
 
 Each rank appends a line to events.jsonl when it begins a step; see `common.Event`.
 """
@@ -31,10 +31,12 @@ parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--tokens", type=int, required=True)
 parser.add_argument("--wait-s", type=float, required=True)
 parser.add_argument("--waiting-steps", type=int, required=True, help="later steps do not wait")
+parser.add_argument("--small", action="store_true", help="a model for many ranks")
+parser.add_argument("--ranks", type=int, default=2)
 args = parser.parse_args()
 
-NUM_LAYERS, WIDTH, NUM_WORDS = 3, 768, 12564  # 31M parameters
-shape = 2 * args.steps + 8, args.tokens
+NUM_LAYERS, WIDTH, NUM_WORDS = (2, 192, 960) if args.small else (3, 768, 12564)  # 1M or 31M
+shape = args.ranks * (args.steps + 4), args.tokens
 tokens = torch.randint(NUM_WORDS, shape, generator=torch.Generator().manual_seed(0))
 
 
