@@ -65,7 +65,7 @@ from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 NUM_SLOTS = 8
 LEASE_S = 20
-AGENTS_PER_PROCESS = 250
+AGENTS_PER_PROCESS = 100  # so that 20,000 open files are enough for a process
 AGENTS_IN_REAL_TIME = 20
 """With k times as many agents, their clocks run k times more slowly."""
 PHASE_S, RANK_S = 0.05, 0.001
