@@ -8,7 +8,8 @@ lost node.
 Three things are not real:
 
 * The zygote forks nothing. Another process stands in for it and for the workers, and only answers
-  their messages. No rank connects to the TCPStore, and no state is sent.
+  their messages. No rank connects to the TCPStore, and no state is sent. Each rank reports a shard
+  of its own, and a copy of a shard of the node before it.
 * The health of the nodes is not checked.
 * The clocks of the agents run more slowly than real time, because many agents share each core. On
   these clocks, the lease lasts 20 s, and all other time limits have their default values.
@@ -65,6 +66,7 @@ from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 NUM_SLOTS = 8
 LEASE_S = 20
+SHARDING_ID = 2**62
 AGENTS_PER_PROCESS = 100  # so that 20,000 open files are enough for a process
 AGENTS_IN_REAL_TIME = 20
 """With k times as many agents, their clocks run k times more slowly."""
@@ -105,6 +107,7 @@ class AnsweringWorkers:
     def __init__(self, channels: Sequence[socket.socket]) -> None:
         self.loop = asyncio.new_event_loop()
         self.loop.set_exception_handler(self.on_error)
+        self.starts: dict[socket.socket, wire.Start] = {}
         self.pidfd = pidfd_open(os.getpid())
         for channel in channels:
             channel.send(zg.encode(zg.ImportsDone()))
@@ -138,14 +141,19 @@ class AnsweringWorkers:
             os._exit(0)
         order = wire.decode_from_agent(data)
         if isinstance(order, wire.Start):
-            generation = order.generation
+            generation, self.starts[worker] = order.generation, order
             stepped = ev.WorkerStepped(wire.SELF, generation, generation + 1)
             self.answer(worker, delay_s + PHASE_S, ev.WorkerJoined(wire.SELF, generation))
             self.answer(worker, delay_s + 2 * PHASE_S, ev.WorkerRestored(wire.SELF, generation))
             self.answer(worker, delay_s + 3 * PHASE_S, stepped)
         elif isinstance(order, wire.Abort):
-            step = order.generation + 1
-            left = ev.WorkerInterrupted(wire.SELF, order.generation, step, (StateCopy(step),))
+            step, start = order.generation + 1, self.starts[worker]
+            rank, size = start.rank, start.world_size
+            own = StateCopy(step, "live", order.generation, rank, size, SHARDING_ID)
+            of_peer = StateCopy(
+                step, "copy", own.generation, (rank - NUM_SLOTS) % size, size, SHARDING_ID
+            )
+            left = ev.WorkerInterrupted(wire.SELF, order.generation, step, (own, of_peer))
             self.answer(worker, delay_s + PHASE_S, left)
         elif isinstance(order, ev.ScanCheckpoints):
             self.answer(worker, PHASE_S, ev.Persisted(wire.SELF, None))
