@@ -90,8 +90,8 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     assert not wrong_states(run)
     assert (run.out / "garbage-0").exists() or not IS_EMULATED, "the test cannot fail"
     if "--fused" in arguments:  # rank 0 has passed its optimizer, and still has its state
-        offers = [event["state_copies"] for event in run.events("WorkerInterrupted")]
-        assert [(copies[0]["source"], copies[0]["step"]) for copies in offers] == [("live", 5)] * 2
+        offers = run.reported_copies("WorkerInterrupted")
+        assert [(copies[0].source, copies[0].step) for copies in offers] == [("live", 5)] * 2
         assert run.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5, run.text()
 
 

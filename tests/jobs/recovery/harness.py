@@ -14,7 +14,10 @@ from pathlib import Path
 import msgspec
 import torch
 
-from resilient.protocol.model import Plan
+from resilient.protocol import events as ev
+from resilient.protocol.model import Copies, Plan
+from resilient.protocol.ranks import from_spans, iterate
+from resilient.protocol.resume_point import copies_of
 from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
@@ -54,6 +57,19 @@ class Run:
 
     def events(self, kind: str) -> list[dict]:
         return [event for event in map(event_of, self.journal) if event["type"] == kind]
+
+    def reported_copies(self, kind: str) -> list[Copies]:
+        """Return the copies of each rank that has sent such an event, also in a merged one."""
+        found = []
+        for record in (record for record in self.journal if event_of(record)["type"] == kind):
+            event = msgspec.convert(record["event"], ev.Event)
+            if isinstance(event, ev.Alike):
+                groups = event.groups or [(span, event.event.state_copies) for span in event.ranks]
+                ranks = iterate(from_spans(event.ranks))
+                found += [copies_of(groups, (rank, rank)) for rank in ranks]
+            else:
+                found.append(event.state_copies)
+        return found
 
     def effects(self, kind: str) -> list[dict]:
         return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]

@@ -45,8 +45,8 @@ MIXED = {
 )
 def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
     expected = reference(unbroken, name, "--fsdp", *arguments)
-    held = [its for event in expected.events("WorkerFinished") for its in event["state_copies"]]
-    assert sorted((its["shard"], its["num_shards"]) for its in held) == [(0, 2), (1, 2)], held
+    held = [label for copies in expected.reported_copies("WorkerFinished") for label in copies]
+    assert sorted((label.shard, label.num_shards) for label in held) == [(0, 2), (1, 2)], held
     faults = ["--inject=kill:rank=0,step=18"]
     run = finish(launch, name, "--fsdp", *arguments, *dies(*PLACES[name]), faults=faults)
     assert run.generations == 2 + len(PLACES[name]), run.text()
