@@ -8,6 +8,7 @@ compute this step once more, and the result shows which rank was wrong.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection, Mapping
 
 from resilient.protocol.model import Mismatch
 
@@ -48,6 +49,18 @@ def is_caused_by_script(mismatch: Mismatch, earlier: Mismatch | None) -> bool:
         and (mismatch.step, mismatch.tensor) == (earlier.step, earlier.tensor)
         and mismatch.wrong_ranks == earlier.wrong_ranks != ()
     )
+
+
+def outvoted(results: Mapping[int, object]) -> list[int]:
+    """Return the ranks whose result for the same inputs is not that of the majority. Without a
+    majority, these are all."""
+    values = list(results.values())
+    return [rank for rank, its in results.items() if 2 * values.count(its) <= len(values)]
+
+
+def are_few(replicas: Collection[int], num_replicas: int) -> bool:
+    """Return whether so few replicas were outvoted that their devices are the likely cause."""
+    return 2 * len(replicas) < num_replicas
 
 
 def _differing_ranks(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:

@@ -221,6 +221,10 @@ class Hooks(Protocol):
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the local batch with this index in `batch.microbatches`."""
 
+    def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
+        """Return the local batch that the loop gets now, and its `batch_weight`. These are the
+        arguments, unless `--verify-every` lets this rank compute the batch of another one."""
+
     def end_pass(self) -> None:
         """Handle the end of an iterator that has no batch left."""
 

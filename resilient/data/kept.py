@@ -301,6 +301,7 @@ class KeptLoader(StandIn, Replicated):
                 hooks.begin_microbatch(batch, index)
                 index += 1
                 self._num_given, self.step_due = reader.num_read, index == size
+                data, _ = hooks.deliver(data)
             yield data
 
     def _read(self) -> Any:

@@ -339,9 +339,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
                 for index, microbatch in enumerate(batch.microbatches):
                     data = self._load(position, microbatch)
                     hooks.begin_microbatch(weighted, index)
-                    self._batch_weight = batch.sizes[index]
                     self._is_step_due = index == len(batch.microbatches) - 1
-                    yield data if self._reads_ahead else self._place(data)
+                    data = data if self._reads_ahead else self._place(data)
+                    data, self._batch_weight = hooks.deliver(data, batch.sizes[index])
+                    yield data
                 self._check_asked()
                 self._name_padding(batch)
         except GeneratorExit:
@@ -788,7 +789,7 @@ class FrameworkLoader(JobLoader):
                     data = self.mask(data)
                 if not self.is_read_ahead:
                     self.begin_backward()
-                yield self.to_device(self._place(data))
+                yield self._hooks.deliver(self.to_device(self._place(data)))[0]
 
     def _batch_at(self, position: Position) -> GlobalBatch | None:
         # The frameworks create further iterators after a fault, so these must not draw the seed.

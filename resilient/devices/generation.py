@@ -59,6 +59,13 @@ class GenerationContext:
         """Return the number of the replica to which a rank belongs."""
         return rank if self.axes is None else self.axes.place_of(rank)[0]
 
+    def counterpart(self, distance: int) -> int:
+        """Return the rank with the same place in the replica whose number is larger by `distance`.
+        These numbers wrap around."""
+        replica = (self.replica[0] + distance) % self.replica[1]
+        axes = self.axes
+        return replica if axes is None else axes.rank_at(replica, axes.place_of(self.rank)[1])
+
     @property
     def is_first_of_replica(self) -> bool:
         """Whether no rank with a lower number belongs to the same replica."""

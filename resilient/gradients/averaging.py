@@ -51,6 +51,7 @@ class Gradients:
 
     Attributes:
         group: the process group of DDP, if the ranks train in groups; see loop/diloco.py.
+        weights: applies the weight of the current microbatch.
 
     Args:
         exact: the argument of `@resilient.train`.
@@ -73,8 +74,8 @@ class Gradients:
         self._reducers: list[BackwardHooks] = []
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
-        self._weights = LossWeights(generation_context.replica[1])
-        self._weights.weighs_losses = self._has_own_mesh = has_own_mesh
+        self.weights = LossWeights(generation_context.replica[1])
+        self.weights.weighs_losses = self._has_own_mesh = has_own_mesh
         self._share: float | None = None  # the weight of the newest microbatch of this step
         self._num_nodes = -1  # of autograd, when the loop got this microbatch
         self._has_named_weight = False
@@ -137,7 +138,7 @@ class Gradients:
             if context.generation == 0 or context.resume_point.step == 0:
                 self._self_checks.append(SelfCheck(exact, self._device))
             return
-        self._weights.add(module, is_stage=context.mesh is not None)
+        self.weights.add(module, is_stage=context.mesh is not None)
         if context.mesh is None:
             self._reducers.append(DdpWatch(ddp, self._clock))
         else:
@@ -168,13 +169,13 @@ class Gradients:
                     f"{expert} is divided among the replicas, so its gradients cannot be averaged: "
                     "describe the mesh with mesh= in place of parallel="
                 )
-            self._weights.weighs_losses |= bool(expert)
+            self.weights.weighs_losses |= bool(expert)
             if not is_trained or is_averaged_by_fsdp(module, data_axis):
-                self._weights.add_sharded(module)
+                self.weights.add_sharded(module)
                 if group is not None and not fsdp_modules(module):
                     self._untrained += module.named_parameters()
                 continue
-            self._weights.add(module, is_stage=True)
+            self.weights.add(module, is_stage=True)
             self._reducers.append(AllreduceReducer(module, group))
             if group is not None:
                 self._untrained += [
@@ -186,13 +187,13 @@ class Gradients:
         Accelerate leaves DDP out then, but the batches of a step may still differ in size."""
         if not self._reducers and self._generation_context.world_size == 1:
             for module in _without_common_parameters(objects):
-                self._weights.add(module)
+                self.weights.add(module)
 
     def add_declared(self, objects: Mapping[str, Any]) -> None:
         """Weight the gradients of the modules of a `Shard`, before its framework averages them."""
         for module in _without_common_parameters(objects):
             if self._wrapped.isdisjoint(map(id, module.parameters())):
-                self._weights.add(module, is_stage=True)
+                self.weights.add(module, is_stage=True)
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
         """With `exact` or a `group`, raise ConfigError if DDP lacks a parameter that is trained.
@@ -223,7 +224,7 @@ class Gradients:
     @property
     def has_run(self) -> bool:
         """Whether the script seems to have trained on the newest microbatch."""
-        return count_nodes() != self._num_nodes and not self._weights.is_unused
+        return count_nodes() != self._num_nodes and not self.weights.is_unused
 
     def name_lost_weight(self, batch: GlobalBatch, index: int) -> None:
         """Say once if this microbatch replaces a weight that no backward pass has used.
@@ -253,7 +254,7 @@ class Gradients:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         microbatch = batch.microbatches[index]
         self._name_wrong_weight()
-        self._weights.weigh(microbatch.num_samples, batch.num_samples)
+        self.weights.weigh(microbatch.num_samples, batch.num_samples)
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
         self._num_nodes = count_nodes()
@@ -268,12 +269,12 @@ class Gradients:
         """
         context = self._generation_context
         pp, _, _ = context.sizes
-        if self._weights.has_missed and context.rank * pp // context.world_size == pp - 1:
+        if self.weights.has_missed and context.rank * pp // context.world_size == pp - 1:
             line = (
                 "has computed gradients without calling backward() on a single number, so its "
                 "batch gets the wrong weight. Write loss.backward()"
             )
-        elif self._weights.may_weigh_twice and pp == 1:
+        elif self.weights.may_weigh_twice and pp == 1:
             line = (
                 "calls backward() on several numbers for one batch. If one of them contains a "
                 "gradient from an earlier call, it gets the weight of the batch twice. Write "
@@ -293,7 +294,7 @@ class Gradients:
             The factor that the gradient of each loss must get.
         """
         held = [(its, its.hold()) for its in self._reducers if isinstance(its, AllreduceReducer)]
-        with self._weights.by_hand() as factor:
+        with self.weights.by_hand() as factor:
             yield factor
         for reducer, was_armed in held:
             reducer.release(was_armed)
@@ -330,7 +331,7 @@ class Gradients:
         for reducer in self._reducers:
             reducer.settle()
         self._name_wrong_weight()
-        self._weights.settle()
+        self.weights.settle()
         self._share = None
         self._end_microbatches()
 
@@ -352,7 +353,7 @@ class Gradients:
             check.close()
         for reducer in (*self._reducers, *self._timers):
             reducer.detach()
-        self._weights.detach()
+        self.weights.detach()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
         self.group, self._timers = None, []
 

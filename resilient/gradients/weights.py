@@ -100,7 +100,12 @@ class LossWeights:
                 self._patches = ExitStack()
                 change_first_gradients(self._scale_losses, self._patches)
             return
-        while self._factor != 1.0 and self._waiting:
+        if self._factor != 1.0:
+            self.hook_now()
+
+    def hook_now(self) -> None:
+        """Register the hooks that otherwise wait for the first factor that is not 1."""
+        while self._waiting and not self.weighs_losses:
             param, is_stage = self._waiting.pop()
             # The script may have frozen the parameter for a while, as GANs do with their critic.
             requires_grad = param.requires_grad

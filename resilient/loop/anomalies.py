@@ -26,6 +26,7 @@ Only the user knows what a spike is, and asks for a roll-back; see setup/roll_ba
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -33,6 +34,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from resilient.checks.repetition import NO_LOADER
 from resilient.checks.watch import StepWatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
@@ -63,8 +65,9 @@ class Anomalies:
         self._gradients: LocalGradients | None = None
         self._watch: StepWatch | None = None
         self._repeat_every = 0
-        self._must_repeat = False  # the step in progress is computed twice
+        self._must_repeat = False  # the step in progress is computed again
         self._scanned_step = -1
+        context.repetitions.inputs = None  # they belong to an interrupted step
         places = context.checkpoints, context.node_directory
         self._roll_backs = RollBacks(self._protected, *places, generation_context.resume_point)
 
@@ -74,6 +77,9 @@ class Anomalies:
         self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
         self._refuse_poisoned_start()
         self._repeat_every = self._interval_of_repetitions()
+        if self._repeat_every:
+            limit = "" if steps.has_loaders else NO_LOADER
+            self._context.repetitions.name_limit(limit, self._generation_context)
         steps.finite_checks.append(self._check_finite)
         steps.before_optimizer.append(self._compare_gradients)
         steps.before_commit.append(self._end_step)
@@ -94,7 +100,7 @@ class Anomalies:
         self._steps.leave_with(error)
 
     def _interval_of_repetitions(self) -> int:
-        """Return how often a step is computed twice, or 0 if two runs may rightly differ.
+        """Return how often a step is computed again, or 0 if two runs may rightly differ.
 
         Raises:
             ConfigError: `--verify-every` could find nothing, because there are no replicas either.
@@ -132,20 +138,30 @@ class Anomalies:
 
     def _begin_step(self) -> None:
         """Keep only the hooks that the next step needs. A healthy step needs none."""
-        step, every = self._context.step, self._repeat_every
-        first = self._precautions.first_result
-        is_verified = first is not None and step < first.step
-        self._must_repeat = bool(every) and (step + 1) % every == 0 and not is_verified
-        self._context.repetitions.begin_step()
+        step, place = self._context.step, self._generation_context
+        self._must_repeat = bool(self._repeat_every) and self._is_due(step)
+        self._context.repetitions.begin_step(place, step, is_repeated=self._must_repeat)
         if step >= self._precautions.watch_until:
             self._end_watch()
         elif self._watch is None:
-            place = self._generation_context, self._device
-            self._watch = StepWatch(self._modules, *place, lambda: describe_batches(self._steps))
+            batches = partial(describe_batches, self._steps)
+            self._watch = StepWatch(self._modules, place, self._device, batches)
         if not (self._watch or self._must_repeat or "backward" in self._context.injector.points):
             self._remove_hooks()
         elif self._gradients is None:
+            if self._repeat_every:  # each run must see the gradients at the same point
+                self._steps.gradients.weights.hook_now()
             self._gradients = LocalGradients(self._modules, self._see_gradient)
+
+    def _is_due(self, step: int) -> bool:
+        """Return whether the ranks must verify this step."""
+        first = self._precautions.first_result
+        if first is not None and step <= first.step:
+            return step == first.step
+        is_first = step == self._generation_context.resume_point.step
+        return (step + 1) % self._repeat_every == 0 or (
+            is_first and self._precautions.verifies_at_once
+        )
 
     def _see_gradient(self, name: str, gradient: Tensor) -> Tensor:
         if self._steps.is_in_section or is_capturing(self._device):
@@ -176,7 +192,8 @@ class Anomalies:
             if entry.optimizer is optimizer and param.grad is not None
         }
         repetitions, step = self._context.repetitions, self._context.step
-        self._steps.leave_with(repetitions.compare(step, gradients, self._generation_context))
+        place = self._generation_context, self._device
+        self._steps.leave_with(repetitions.compare(step, gradients, *place))
 
     def _end_step(self) -> None:
         """Raise Interrupted on all ranks if a watched step has poisoned the state of any."""

@@ -11,6 +11,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import torch
 
@@ -203,6 +204,8 @@ class BatchHooks:
             return False
         self._steps.take_back(self)
         self.loader.take_back()
+        if (inputs := self._context.repetitions.inputs) is not None:
+            inputs.take_back(self.name)
         return True
 
     def _verify_state(self) -> None:
@@ -278,6 +281,15 @@ class BatchHooks:
         self._steps.has_failed_read = False
         if self.trains:
             self._steps.gradients.begin_microbatch(batch, index)
+        if self.protected and (inputs := self._context.repetitions.inputs) is not None:
+            own = batch.microbatches[index].num_samples, batch.num_samples
+            self._steps.gradients.weights.weigh(*inputs.deliver(self.name, own)[0])
+
+    def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
+        if not self.protected or (inputs := self._context.repetitions.inputs) is None:
+            return data, weight
+        (weight,), data = inputs.deliver(self.name, (weight,), data)
+        return data, weight
 
     def loaded(self, began_ns: int, num_samples: int) -> None:
         if self.protected:

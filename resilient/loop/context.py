@@ -119,7 +119,7 @@ class ProcessContext:
         streams: open sources of iterable data, which the next generation uses again.
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
-        repetitions: the steps that `--verify-every` computes twice.
+        repetitions: the steps that `--verify-every` computes again.
         resizing_option, wait_timeout_s, grace_s: see `WorkerSettings`.
         abandoned: the futures that `job.wait` has given up, with their services.
     """

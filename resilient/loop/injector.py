@@ -197,10 +197,13 @@ def _flip_bit(protected: Protected) -> None:
 def _with_wrong_value(gradient: Tensor, kind: str, generation: int) -> Tensor:
     """Return a copy whose largest element is NaN, or has a wrong bit high in its mantissa.
 
-    A faulty device seldom makes the same mistake twice. So the next generation gets another bit.
+    The next generation gets another bit. Only a biased device always makes the same mistake: all
+    its values are 1 % too large.
     """
     import torch
 
+    if kind == "biased-device":
+        return gradient.detach() * 1.01
     wrong = gradient.detach().clone(memory_format=torch.contiguous_format)
     element = wrong.view(-1)[int(wrong.abs().argmax())].view(1)
     if kind.startswith("nan"):

@@ -1310,10 +1310,13 @@ class _Worker:
         is_own = harm is Harm.NONE and not self._client.is_aborted(
             call.generation_context.generation
         )
-        if finding is None and is_own and steps.is_protected:
+        is_of_step = finding is None and is_own and steps.is_protected
+        if is_of_step and not failure.is_in_collective(error, steps.has_lost_connection):
             # Many scripts raise an error at a loss of NaN, which an earlier step has caused.
-            in_collective = failure.is_in_collective(error, steps.has_lost_connection)
-            finding = None if in_collective else self._context.protected.poison.in_committed()
+            poison, repetitions = self._context.protected.poison, self._context.repetitions
+            finding = poison.in_committed() or repetitions.after_error(
+                error, call.generation_context
+            )
         match finding:
             case None | ConfigError():
                 return None

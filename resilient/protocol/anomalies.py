@@ -7,6 +7,7 @@ decisions/job/anomalies.py that of the leader.
 
 from __future__ import annotations
 
+import enum
 from bisect import bisect
 from collections.abc import Iterable
 from typing import TypeAlias
@@ -79,6 +80,7 @@ class WrongStep(Struct, frozen=True, tag=True):
             the state.
         samples: the batch of the first of these ranks in words, or "" if it is not known.
         was_skipped: the optimizers have not used the gradients of this step.
+        is_outvoted: other devices have got other bits for the same inputs. `is_finite` is set, too.
     """
 
     step: int
@@ -87,31 +89,53 @@ class WrongStep(Struct, frozen=True, tag=True):
     is_finite: bool = False
     samples: str = ""
     was_skipped: bool = False
+    is_outvoted: bool = False
 
     def __post_init__(self) -> None:
         check_spans(self.ranks)
 
     def __str__(self) -> str:
         where = f" on {describe(from_spans(self.ranks))}" if self.ranks else ""
+        if self.is_outvoted:
+            return f"{self.tensor} had other bits{where} than on another device"
         if self.is_finite:
             return f"{self.tensor} had other bits{where} when the step was repeated"
         return f"{self.tensor} was not finite{where}" + (self.samples and f", with {self.samples}")
 
 
+class NextRun(enum.Enum):
+    """The runs of a step that follow its first one; see checks/repetition.py."""
+
+    FIRST_PARTNER = "first partner"
+    SECOND_PARTNER = "second partner"
+    LAST = "last"
+
+
 class FirstResult(Struct, frozen=True, tag=True):
-    """The result of a step that `--verify-every` computes twice. This is no fault.
+    """The result of a step that `--verify-every` computes again. This is no fault.
 
     Attributes:
         mesh: the sizes (pp, dp, tp). On another mesh, the step has other bits.
-        checksum: of the gradients of all ranks.
+        checksum: of the gradients of all ranks in the first run.
+        problem: why no partners have compared this step, or "".
+        disputed: the ranks that have differed from their partners, although no device stands out.
     """
 
     step: int
     mesh: tuple[int, int, int]
     checksum: int
+    then: NextRun = NextRun.LAST
+    problem: str = ""
+    disputed: Spans = ()
+
+    def __post_init__(self) -> None:
+        check_spans(self.disputed)
 
     def __str__(self) -> str:
-        return "repeating the step to verify it"
+        if self.then is NextRun.SECOND_PARTNER:
+            return "two devices have differed, so a third one repeats the step"
+        where = "" if self.then is NextRun.LAST else " on other devices"
+        return f"repeating the step{where} to verify it"
 
 
 class Rereading(Struct, frozen=True, tag=True):
@@ -198,6 +222,10 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         is_at_limit: the job has reached `--max-skips`, so a further roll-back ends it.
         way: the largest `Rereading.way` since the last committed step.
         keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
+        verifies_at_once: a device was outvoted. If it is always wrong, the first step after the
+            checkpoint shows this, so the ranks verify that step.
+        is_rank_bound: a difference between partners has followed its rank to other hardware. So it
+            belongs to the script, and no rank lends its inputs any more.
     """
 
     watch_until: int = 0
@@ -209,6 +237,8 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
     is_at_limit: bool = False
     way: int = 0
     keeps_size: bool = False
+    verifies_at_once: bool = False
+    is_rank_bound: bool = False
 
     @property
     def all_skipped(self) -> StepSpans:

@@ -16,10 +16,10 @@ from msgspec import Meta
 
 from resilient.errors import ConfigError
 
-OF_GRADIENTS = ("nan-gradient", "wrong-gradient", "nan-device", "wrong-device")
-"""These faults put a NaN or a wrong bit into the first gradient of a step, before its average."""
+OF_GRADIENTS = ("nan-gradient", "wrong-gradient", "nan-device", "wrong-device", "biased-device")
+"""These faults change the first gradient of a step, before its average."""
 
-OF_DEVICES = ("bad-device", "nan-device", "wrong-device")
+OF_DEVICES = ("bad-device", "nan-device", "wrong-device", "biased-device")
 OF_MACHINES = ("bad-mount", "bad-link", *OF_DEVICES)
 """These faults stay with the node on which they begin, and OF_DEVICES with their slot. The agent
 remembers them (`resilient_run.workers.injected_faults`)."""

@@ -269,16 +269,21 @@ def gather_merged(
 
 
 def _pass_on(data: bytes, distance: int, group: Any) -> bytes:
-    """Send bytes to `rank + distance`, and return the bytes that `rank - distance` has sent.
-
-    The numbers of the ranks wrap around. The length goes first, because gloo needs a buffer of the
-    right size.
-    """
+    """Call `pass_on` in a ring with this distance. The numbers of the ranks wrap around."""
     rank, size = group.rank(), group.size()
+    return pass_on(data, (rank - distance) % size, (rank + distance) % size, group)
+
+
+def pass_on(data: bytes, source: int, target: int, group: Any = None) -> bytes:
+    """Send bytes to the rank `target`, and return the bytes that `source` has sent to this one.
+
+    The length goes first, because gloo needs a buffer of the right size.
+    """
+    group = group_of(group)
 
     def exchange(mine: torch.Tensor, theirs: torch.Tensor) -> torch.Tensor:
-        receiving = group.recv([theirs], (rank - distance) % size, _BYTES_TAG)
-        sending = group.send([mine], (rank + distance) % size, _BYTES_TAG)
+        receiving = group.recv([theirs], source, _BYTES_TAG)
+        sending = group.send([mine], target, _BYTES_TAG)
         gloo.wait_for_message(receiving)
         gloo.wait_for_message(sending)
         return theirs

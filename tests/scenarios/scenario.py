@@ -64,6 +64,7 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 outage step=40     a storage has failed; "exited w0 1 raised outage": in the preamble
     failed w0 poison step=40     its state is not finite; "persisted w0 poison=40": that of a write
     failed w0 wrong=1 step=36    this step has given a NaN, which began on rank 1
+    failed w0 outvoted=1 step=36   other devices have got other gradients than rank 1
     failed w0 first step=36      the ranks want to compute this step again
     failed w0 way=1 step=36      a kept loader needs this way
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
@@ -155,6 +156,8 @@ def show_precautions(precautions: Precautions) -> str:
     text += f"; copies {precautions.wrong_step}" * (precautions.wrong_step >= 0)
     text += f"; skips {describe_steps(precautions.skipped)}" * bool(precautions.skipped)
     text += f"; way {precautions.way}" * bool(precautions.way)
+    text += "; verifies at once" * precautions.verifies_at_once
+    text += "; without partners" * precautions.is_rank_bound
     first = precautions.first_result
     return text + (f"; verifies {first.step}" if first else "")
 
@@ -336,6 +339,9 @@ def _error(line: Line) -> ErrorInfo:
         return ErrorInfo("", "", anomaly=Poison(line.number("step"), "weight"))
     if (rank := line.number("wrong")) is not None:
         return ErrorInfo("", "", anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
+    if (rank := line.number("outvoted")) is not None:
+        wrong = WrongStep(line.number("step"), ((rank, rank),), "weight", True, is_outvoted=True)
+        return ErrorInfo("", "", anomaly=wrong)
     if "first" in line.words:
         return ErrorInfo("", "", first_result=FirstResult(line.number("step"), (1, 1, 1), 0))
     if way := line.number("way"):

@@ -75,6 +75,17 @@ class Axes(NamedTuple):
                 within = within * size + rank // stride % size
         return replica, within
 
+    def rank_at(self, replica: int, within: int) -> int:
+        """Return the rank for a result of `place_of`."""
+        rank, stride = 0, 1
+        for name, size in reversed(self.by_name.items()):
+            if name in self.data_axes:
+                replica, position = divmod(replica, size)
+            else:
+                within, position = divmod(within, size)
+            rank, stride = rank + position * stride, stride * size
+        return rank
+
     def first_of_group(self, rank: int) -> int:
         """Return the first rank with the same samples and the same pipeline stage as this one."""
         first, stride = 0, self.world_size

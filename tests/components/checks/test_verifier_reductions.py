@@ -28,7 +28,8 @@ def verify(rank: int) -> dict[str, tuple[object, bool]]:
     def repeat(value: int, first: Any) -> Any:
         point = ResumePoint(ResumeKind.MEMORY, 0, precautions=Precautions(first_result=first))
         context = GenerationContext(1, rank, rank, SIZE, point)
-        return repetitions.compare(0, {"weight": torch.tensor([float(value)])}, context)
+        gradients = {"weight": torch.tensor([float(value)])}
+        return repetitions.compare(0, gradients, context, torch.device("cpu"))
 
     with patch.object(gather, "_gather_by_doubling", wraps=gather._gather_by_doubling) as spy:
         for step, (case, value) in enumerate({"equal": 0, "unequal": rank == 2}.items()):

@@ -49,6 +49,9 @@ class Hooks:
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         self.blamed = samples, None if num_ahead is None else self.step + num_ahead
 
+    def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
+        return data, weight
+
     def progress(self) -> None:
         self.num_skipped += 1
 

@@ -133,7 +133,7 @@ def test_the_results_of_autograd_grad_get_no_weight():
 
 def num_weight_hooks(rank: int) -> list[int]:
     stepper = Stepper(rank, 2, BatchSchedule(21, 8), mlp())
-    hooks = stepper.gradients._weights._handles
+    hooks = stepper.gradients.weights._handles
     return [len(hooks) for step in range(3) for _ in stepper.microbatches(step)]
 
 

@@ -234,7 +234,7 @@ class Settings:
         has_devices: each rank has a device of its own.
         has_one_fault: see `with_bad_machine`.
         has_nan: see `with_nan`.
-        verify_steps: number of steps between two that are computed twice; 0: there are none.
+        verify_steps: number of steps between two that are computed again; 0: there are none.
     """
 
     config: Config

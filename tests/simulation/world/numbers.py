@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from resilient.protocol.anomalies import FirstResult, Poison, WrongStep, has_step
+from msgspec.structs import replace
+
+from resilient.protocol.anomalies import FirstResult, NextRun, Poison, WrongStep, has_step
 from resilient.protocol.model import ErrorInfo, Plan, Slot
 from resilient.protocol.ranks import from_ranks, spans
 
@@ -74,4 +76,6 @@ class Numbers:
         if not every or (step + 1) % every or (first is not None and step < first.step):
             return None
         result = FirstResult(step, plan.mesh or (1, plan.world_size, 1), 0)
+        if first is None or replace(first, then=NextRun.LAST) != result:
+            return replace(result, then=NextRun.FIRST_PARTNER) if result.mesh[1] > 1 else result
         return None if result == first else result

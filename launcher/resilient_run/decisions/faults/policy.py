@@ -86,6 +86,7 @@ class FaultVerdict(NamedTuple):
         excluded: the slots that this verdict excludes, ascending.
         repeated: the symptom that ends the job because it has come twice, if one does.
         ranks: the ranks that have shown this symptom.
+        is_acquittal: it has also come on other hardware, so no machine is to blame.
     """
 
     state: JobState
@@ -94,6 +95,7 @@ class FaultVerdict(NamedTuple):
     excluded: tuple[Slot, ...] = ()
     repeated: Finding | None = None
     ranks: frozenset[int] = frozenset()
+    is_acquittal: bool = False
 
 
 def judge(state: JobState) -> FaultVerdict:
@@ -285,6 +287,15 @@ def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
     if isinstance(anomaly, Poison):  # the second time, the ranks have watched the steps before it
         what = f"the state after {anomaly.step} steps was not finite again"
         return "poison", what, ", so the cause is in code between the steps"
+    if anomaly.is_outvoted:
+        what = (
+            f"the devices got different gradients for the same batch in step {anomaly.step} again"
+        )
+        return (
+            "outvoted",
+            what,
+            ", so one computes wrongly, or the script treats this rank differently",
+        )
     if anomaly.is_finite:
         what = f"two runs of step {anomaly.step} gave different gradients again"
         return (

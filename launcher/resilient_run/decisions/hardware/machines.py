@@ -279,7 +279,7 @@ def _ends(verdict: FaultVerdict, tried: str) -> FaultVerdict:
 def _acquits(draft: DecisionDraft, verdict: FaultVerdict, where: str) -> FaultVerdict:
     """End the job with the proof that no machine is to blame."""
     draft.take_back_fault()
-    return _ends(verdict, f"It also came {where}")
+    return _ends(verdict, f"It also came {where}")._replace(is_acquittal=True)
 
 
 def drop_symptom(draft: DecisionDraft, finding: Finding, reason: str) -> None:

@@ -7,6 +7,9 @@ The ranks then repeat the steps, and name the wrong step and its ranks if it com
 loop/anomalies.py). From there on, it is a symptom like any other error. It counts for the record of
 its machine. If it comes twice, machines.py runs it on other hardware. Only if it follows the work,
 or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
+
+A rank that other devices have outvoted (checks/repetition.py) takes the same way. But if this
+symptom follows the work, the step was right, and only the comparison was unfair. The job goes on.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ from resilient.protocol.anomalies import (
     joined_steps,
 )
 from resilient.protocol.model import FaultKind, Outcome, Phase
+from resilient.protocol.ranks import from_spans, full, iterate
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
 from resilient_run.decisions.hardware import machines
 from resilient_run.decisions.job import spikes
 from resilient_run.decisions.job.orders import abort
+from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.state import JobState
 
 
 def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
@@ -43,14 +49,29 @@ def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     if isinstance(anomaly, Poison):
         precautions = replace(precautions, watch_until=max(precautions.watch_until, anomaly.step))
     else:
-        precautions = replace(precautions, wrong_step=anomaly.step)
+        precautions = replace(
+            precautions, wrong_step=anomaly.step, verifies_at_once=anomaly.is_outvoted
+        )
         if anomaly.ranks and anomaly.ranks[0][0] < state.plan.world_size:
             worker = state.plan.members[anomaly.ranks[0][0]].worker
     draft.set(precautions=precautions)
     draft.fault(FaultKind.ANOMALY, worker, anomaly.step, error=event.error)
     draft.keep_only_checkpoints()
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"{anomaly}, so the job returns to its newest checkpoint")
+        where = _devices_of(state, anomaly) if isinstance(anomaly, WrongStep) else ""
+        abort(draft, f"{anomaly}{where}, so the job returns to its newest checkpoint")
+
+
+def _devices_of(state: JobState, wrong: WrongStep) -> str:
+    """Return in words the hardware of the ranks with wrong bits, or "" for a NaN."""
+    assert state.plan is not None
+    ranks = iterate(from_spans(wrong.ranks) & full(state.plan.world_size))
+    slots = [state.plan.members[rank].slot for rank in ranks]
+    if not wrong.is_finite or not slots:
+        return ""
+    is_one_gpu = len(slots) == 1 and state.footprint.has_device
+    gpu = f"GPU {slots[0].local_rank} of " * is_one_gpu
+    return f" (see {gpu}{describe_nodes({slot.node for slot in slots})})"
 
 
 def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
@@ -58,7 +79,7 @@ def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
     state = draft.state
     if any(its.kind in (FaultKind.ANOMALY, FaultKind.CORRUPTED) for its in state.recovery.faults):
         return  # the result comes from a wrong state
-    draft.set(precautions=replace(state.precautions, first_result=result))
+    draft.set(precautions=replace(state.precautions, first_result=result, verifies_at_once=False))
     _end_without_fault(draft, str(result))
 
 
@@ -80,11 +101,18 @@ def _end_without_fault(draft: DecisionDraft, reason: str) -> None:
 
 
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
-    """Return the verdict after the choice of the user, if a step with NaN would end the job."""
+    """Return the verdict after the choice of the user, if a wrong step would end the job."""
     state, cause = draft.state, draft.state.root_cause
     wrong = None if cause is None else cause.anomaly
     if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
         return verdict
+    if isinstance(wrong, WrongStep) and wrong.is_outvoted and verdict.is_acquittal:
+        reason = "the difference between the devices has followed the work"
+        machines.drop_symptom(draft, verdict.repeated, reason)
+        draft.set(
+            precautions=replace(state.precautions, is_rank_bound=True, verifies_at_once=False)
+        )
+        return FaultVerdict(draft.state, None, reason)
     if not isinstance(wrong, WrongStep) or wrong.is_finite:
         return verdict
     if wrong.was_skipped:

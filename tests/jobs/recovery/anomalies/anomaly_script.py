@@ -37,6 +37,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--stop-after", type=int)
     parser.add_argument("--stop-after-skipped", type=int)
     parser.add_argument("--any-kernels", action="store_true", help="also those that vary")
+    parser.add_argument("--own-factor", type=int, nargs="*", default=[], help="ranks")
+    parser.add_argument("--own-samples", action="store_true", help="those of others are an error")
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--leave-out", type=int, nargs="*", default=[])
     return parser.parse_args()
@@ -78,7 +80,11 @@ class Training:
         layers = nn.Linear(6, 16), nn.BatchNorm1d(16), nn.Dropout(0.1), nn.Linear(16, 16), Masked()
         self.model = self.net = nn.Sequential(*layers).to(device)
         if args.layout == "ddp":
-            self.model = nn.parallel.DistributedDataParallel(self.net)
+            # Otherwise plain torch adds the gradients of three ranks in another order in step 0.
+            keeps_buckets = num_replicas > 2
+            self.model = nn.parallel.DistributedDataParallel(
+                self.net, find_unused_parameters=keeps_buckets
+            )
         elif args.layout == "fsdp":
             for part in self.net[0], self.net[4], self.net:
                 fully_shard(part, mesh=mesh["dp"])
@@ -106,6 +112,10 @@ class Training:
             raise torch.OutOfMemoryError
         for values, bad in (x, self.args.nan_input), (y, self.args.nan_target):
             values[torch.isin(indices, torch.tensor([] if epoch else bad)), 0] = torch.nan
+        if self.args.own_samples and indices[0] % dist.get_world_size() != dist.get_rank():
+            raise KeyError(indices[0])
+        if dist.get_rank() in self.args.own_factor:
+            x = x * (2 + dist.get_rank())
         x, y = x.to(self.device), y.to(self.device)
         if self.schedule is None:
             with torch.autocast(self.device.type, torch.float16, enabled=self.args.scaler):

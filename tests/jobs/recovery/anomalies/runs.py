@@ -23,9 +23,11 @@ def run_job(launcher: Launcher, options: str, arguments: str = "", num_ranks: in
     return Launch(launcher, *options.split(), **keywords).wait()
 
 
-def run_on_nodes(launcher: Launcher, etcd, options: str, arguments: str, num_nodes: int) -> Run:
-    """Run a job of two nodes with one rank each. Further nodes stand by."""
-    out, words = launcher.base / "out", ("--nnodes=2", *options.split())
+def run_on_nodes(
+    launcher: Launcher, etcd, options: str, arguments: str, num_nodes: int, size: int = 2
+) -> Run:
+    """Run a job of `size` nodes with one rank each. Further nodes stand by."""
+    out, words = launcher.base / "out", (f"--nnodes={size}", *options.split())
     nodes = Nodes(launcher, etcd.endpoint, out, *arguments.split(), script=SCRIPT, options=words)
     for _ in range(num_nodes):
         nodes.start()

@@ -1,6 +1,8 @@
-"""--verify-every computes a step twice, and finds a wrong gradient that all ranks would apply."""
+"""--verify-every computes a step again, and finds a wrong gradient that all ranks would apply."""
 
 from __future__ import annotations
+
+import re
 
 import pytest
 
@@ -16,9 +18,13 @@ def test_a_wrong_bit_in_a_repeated_step_is_undone(launcher, references, layout, 
     options = f"--verify-every=6 --inject=wrong-gradient:rank={num_ranks - 1},step=17"
     run = run_job(launcher, options, f"--layout={layout}", num_ranks)
     assert_as_plain_torch(run, references, f"--layout={layout}")
-    assert [plan.resume_point.step for plan in run.plans()] == [0, 5, 11, 17, 12, 17, 23]
+    checks = [5, 11, 17, 12, 17, 23]
+    if has_partners := num_ranks > 1 and layout != "pipeline":
+        checks = [5, 5, 11, 11, 17, 17, 12, 17, 17, 23, 23]
+    assert [plan.resume_point.step for plan in run.plans()] == [0, *checks]
     line = f"step 17: the gradient of model.4.mask had other bits on rank {num_ranks - 1} when"
     assert line in run.stderr and "computed twice to verify them: 4" in run.stderr, run.text()
+    assert ("has only one replica" not in run.stderr) == has_partners, run.text()
 
 
 def test_a_single_wrong_bit_in_another_step_stays_unseen(launcher, references):
@@ -27,16 +33,43 @@ def test_a_single_wrong_bit_in_another_step_stays_unseen(launcher, references):
         assert_as_plain_torch(run, references, "--layout=ddp")
 
 
-@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
+@pytest.mark.parametrize(
+    ("kind", "size", "arguments"),
+    [
+        ("wrong-device", 2, "--layout=ddp"),
+        ("wrong-device", 2, "--layout=fsdp"),
+        ("biased-device", 3, "--layout=ddp --zip"),
+        ("biased-device", 3, "--layout=fsdp"),
+    ],
+)
 def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
-    launcher, etcd, references, layout
+    launcher, etcd, references, kind, size, arguments
 ):
-    options = "--verify-every=12 --inject=wrong-device:rank=1,step=14"
-    run = run_on_nodes(launcher, etcd, options, f"--layout={layout}", 3)
-    assert_as_plain_torch(run, references, f"--layout={layout}")
-    first = min(run.plans(), key=lambda plan: plan.generation)
+    options = f"--verify-every=12 --inject={kind}:rank=1,step=14"
+    run = run_on_nodes(launcher, etcd, options, arguments, size + 1, size)
+    assert_as_plain_torch(run, references, arguments)
+    node = min(run.plans(), key=lambda plan: plan.generation).members[1].slot.node
     excluded = {its["node"] for its in run.effects("JudgeNode") if its["standing"] == "excluded"}
-    assert excluded == {first.members[1].slot.node}, run.text()
+    assert excluded == {node} and "only on the same device" not in run.stderr, run.text()
+    first_check = rf"step 23: the gradient of \S+ had other bits on rank 1 .*node {node}\)"
+    assert re.search(first_check, run.stderr), run.text()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "reason"),
+    [
+        ("--own-factor 0 1 2", "no majority shows a wrong device"),
+        ("--own-factor 1", "depend on more than its protected batches"),
+        ("--own-samples", "the script has raised KeyError with the batch of another rank"),
+    ],
+    ids=["all ranks", "one rank", "error"],
+)
+def test_a_script_that_depends_on_its_rank_goes_on_without_partners(
+    launcher, etcd, references, arguments, reason
+):
+    run = run_on_nodes(launcher, etcd, "--verify-every=12", arguments, 3, 3)
+    assert_as_plain_torch(run, references, arguments)
+    assert reason in run.stderr and not run.effects("JudgeNode"), run.text()
 
 
 @pytest.mark.gpu
