@@ -399,8 +399,8 @@ TABLE = {
     Option("--skip-steps LIST", JOB, "Leave out the batches of these steps, such as 7,20-24.",
            default="", read=_steps),
     Option("--verify-every STEPS", JOB, "The steps between two checks for silent data corruption. "
-           "Each one computes a step again, also on another device, "
-        "and compares the replicas. By default there are none.",
+           "Each one computes a step again, also on another device, and compares the replicas. "
+           "By default there are none.",
            default=0, minimum=0),
     Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
            default=[]),

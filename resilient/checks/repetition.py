@@ -183,12 +183,19 @@ class Repetitions:
             )
         if not recording.deliveries:
             problem = NO_LOADER
-        if problem := _any_of(problem):
-            return replace(result, problem=problem)
-        return self._keep(loan, replace(result, then=NextRun.FIRST_PARTNER), context)
+        return self._keep(loan, replace(result, then=NextRun.FIRST_PARTNER), context, problem)
 
-    def _keep(self, loan: _Loan, result: FirstResult, context: GenerationContext) -> FirstResult:
+    def _keep(
+        self, loan: _Loan, result: FirstResult, context: GenerationContext, problem: str = ""
+    ) -> FirstResult:
+        """Keep a loan for the next run, unless any rank has a problem with its own. Collective.
+
+        The first rank that returns ends the generation. All have their loans by then.
+        """
         self._loans = {(result, context.rank): loan}
+        if problem := _any_of(problem):
+            self._loans = {}
+            return replace(result, then=NextRun.LAST, problem=problem)
         return result
 
     def _compare_with_owner(

@@ -119,7 +119,7 @@ def test_a_fault_that_always_returns_ends_the_job_with_a_sound_checkpoint(
     launch, exact_unbroken, tmp_path
 ):
     options = ("--verify-every=5", "--checkpoint-every=5", f"--checkpoint-dir={tmp_path / 'c'}")
-    flip = "--inject=flip-bit:rank=0,step=14,times=inf"
+    flip = "--inject=flip-bit:rank=0,step=13,times=inf"
     run = launch(*options, flip, script=EXACT, num_ranks=2).wait()
     assert run.code == 70 and "dcgmi diag" in run.stderr, run.text()
     run = launched(launch, *options)
