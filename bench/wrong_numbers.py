@@ -57,15 +57,17 @@ def work(args: argparse.Namespace) -> None:
             fully_shard(net) if args.fsdp else torch.nn.parallel.DistributedDataParallel(net)
         )
         optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-        job.protect(model=model, optimizer=optimizer)
-        while job.step < args.steps:
-            model(torch.randint(NUM_WORDS, (1, args.tokens))).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            job.commit()
-            if job.rank == 0:  # it makes the copies of DDP
-                with (args.out / "steps-0.txt").open("a") as file:
-                    print(time.monotonic_ns(), job.step, job.generation, sum(spent_ns), file=file)
+        loader = job.loader(torch.randint(NUM_WORDS, (2 * args.steps + 2, args.tokens)), 1)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+        for _ in job.epochs(max_steps=args.steps):
+            for tokens in loader:
+                model(tokens).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if job.rank == 0:  # it makes the copies of DDP
+                    row = time.monotonic_ns(), job.step + 1, job.generation, sum(spent_ns)
+                    with (args.out / "steps-0.txt").open("a") as file:
+                        print(*row, file=file)
 
     train()
 

@@ -51,7 +51,17 @@ def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name)
     faults = ["--inject=nan-gradient:rank=1,step=5", "--inject=wrong-gradient:rank=0,step=15"]
     run = finish(launch, name, faults=["--verify-every=16", *faults])
     assert "is not finite" in run.stderr and "other bits on rank 0" in run.stderr, run.text()
+    assert "only on the same device" not in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, name))
+
+
+@pytest.mark.cpu_only
+def test_the_trainer_lends_the_batches_that_it_reads_ahead(launch):
+    faults = ["--verify-every=3", "--inject=biased-device:rank=1,step=4"]
+    arguments = options(gradient_accumulation_steps=2)
+    run = finish(launch, "trainer", arguments, faults=faults, num_ranks=3, code=1)
+    assert "step 5: the gradient of" in run.stderr and "on rank 1 than" in run.stderr, run.text()
+    assert "only on the same device" not in run.stderr, run.text()
 
 
 @pytest.mark.parametrize(
