@@ -222,19 +222,23 @@ def test_a_checkpoint_that_proves_damaged_later_gives_way_to_the_one_before(
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["ddp", "fsdp"], indirect=True)
 def test_each_byte_of_a_checkpoint_is_read_once(start):
-    """The first start shows what a rank reads besides the checkpoint, such as modules of Python."""
+    """The first start shows what a rank reads besides the checkpoint, such as modules of Python.
+
+    A rank also reads its own shared memory, and does so more often when it waits longer. This can
+    add a megabyte, so the checkpoint is much larger.
+    """
 
     def bytes_read(run: Run) -> torch.Tensor:
         return torch.tensor([int((run.out / f"read-{rank}").read_text()) for rank in range(2)])
 
-    usual = bytes_read(start({"width": 1024, "stop_at": 2}, code=75))
+    usual = bytes_read(start({"width": 2048, "stop_at": 2}, code=75))
     sizes = [path.stat().st_size for path in sorted(start.directory.glob("*/*.safetensors"))]
-    assert sum(sizes) > 12 << 20
-    more = bytes_read(start({"width": 1024, "stop_at": 3}, code=75)) - usual
-    assert more.tolist() == pytest.approx([*sizes, 0][:2], abs=1 << 20)
+    assert sum(sizes) > 48 << 20
+    more = bytes_read(start({"width": 2048, "stop_at": 3}, code=75)) - usual
+    assert more.tolist() == pytest.approx([*sizes, 0][:2], abs=4 << 20)
     options = ("--inject=kill:rank=1,step=5", "--memory-checkpoint-every=1")
-    more = bytes_read(start({"width": 1024, "stop_at": 7}, *options, code=75)) - usual
-    assert more[1] < 1 << 20, "a recovery from memory has read the checkpoint"
+    more = bytes_read(start({"width": 2048, "stop_at": 7}, *options, code=75)) - usual
+    assert more[1] < 4 << 20, "a recovery from memory has read the checkpoint"
 
 
 # ---------------------------------------------------------------- stops
