@@ -810,7 +810,9 @@ class Agent:
         self.loop.call_soon(self.console.tell, before, event, decision, now_s, self._step_read[1])
 
     def _tell_slow(self, finding: SlownessReport) -> None:
-        self.console.say(f"step {self.pool.newest_step}: {finding.text}")
+        known = self.leading.state.slow_ranks if self.leading else None
+        step = max(self.pool.newest_step, known.step if known else 0)  # this node may have no rank
+        self.console.say(f"step {step}: {finding.text}")
 
     def _took_over(self, state: JobState, inputs: failover.FailoverInputs, now_s: float) -> None:
         if self.leading is not None and not inputs.is_beginning:
