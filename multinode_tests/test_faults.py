@@ -14,6 +14,9 @@ import pytest
 from multinode_tests import processes
 from multinode_tests.hosts import Host, run
 from multinode_tests.jobs import RUN, SHORT_LEASE, STEPS, WITH_STATE, on_standby, sizes, start
+from resilient_run.report.incidents import incidents_of
+from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.summary import summarize
 
 
 def has_lease(etcd, name):
@@ -103,11 +106,14 @@ def test_the_leader_of_two_is_killed(make_job, etcd, alpha, beta, nemesis, unbro
 def test_a_host_without_power(make_job, etcd, alpha, beta, gamma, nemesis, unbroken):
     """Nobody says good-bye: only its silence tells."""
     job = make_job(etcd, arguments=WITH_STATE, conf=SHORT_LEASE)
-    start(job, alpha, beta)
+    leader, _ = start(job, alpha, beta)
     on_standby(job, gamma)
     nemesis.power_off(beta)
     history = job.finished(unbroken(2, WITH_STATE), num_steps=STEPS, etcd=etcd)
     assert history.ranks_of("gamma")
+    incident, *_ = incidents_of(summarize(read_journal(find_journal(str(leader.logs)))))
+    assert [site.node for site in incident.sites] == ["beta"]
+    assert incident.standstills[0].phases.detect_s, "the silence is a part of the cost"
 
 
 @pytest.mark.slow

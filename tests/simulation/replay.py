@@ -34,6 +34,7 @@ from resilient_run.report.journal import (
     InBucket,
     Journal,
     Record,
+    StepSeen,
     TookOver,
     find_journal,
     read_journal,
@@ -118,7 +119,7 @@ def replay(journal: Journal) -> dict[int, str]:
         event = record.event
         if isinstance(event, TookOver):
             state = failover.resume(config, event.inputs, record.now_s).state
-        if isinstance(event, TookOver | InBucket | GaveUp):
+        if isinstance(event, TookOver | InBucket | StepSeen | GaveUp):
             continue
         try:
             if record.has_more and not noted:
@@ -139,7 +140,8 @@ def replay(journal: Journal) -> dict[int, str]:
 def _notes_from(journal: Journal, index: int) -> list[ev.Event]:
     """Return the events that the coordinator has noted at once, from this record on."""
     records = map(journal.records.__getitem__, range(index, len(journal.records)))
-    notes = itertools.takewhile(lambda record: record.has_more, records)
+    decided = (record for record in records if record.phase is not None)
+    notes = itertools.takewhile(lambda record: record.has_more, decided)
     return [record.event for record in notes if isinstance(record.event, ev.Event)]
 
 

@@ -66,13 +66,14 @@ from resilient_run.health.threads import in_thread
 from resilient_run.network import addresses, names, peers
 from resilient_run.network.neighbours import Neighbours
 from resilient_run.options import Options
+from resilient_run.output import web
 from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.status import StatusServer
-from resilient_run.output.web import Web
 from resilient_run.rendezvous.tcp.client import ServedRendezvous
 from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.copies import NodeCopies
+from resilient_run.report.journal import StepSeen
 from resilient_run.report.text import fault_text, place_text, update_text
 from resilient_run.waits import Reminder, wait_until_stuck
 from resilient_run.workers import code_versions, environment
@@ -193,8 +194,13 @@ class Agent:
             self._ask_for_copies,
             lambda: self.copies.stored_step,
         )
-        self.web = Web(
-            options, self.journal.path, self.describe, self.console.say, self.survey.recent
+        self.web = web.Web(
+            options,
+            self.journal.path,
+            self.describe,
+            self.console.say,
+            self.survey.recent,
+            self._ask_for_history,
         )
         self.links: next_node.CopyLinks = next_node.CopyLinks(
             self.pool.memory,
@@ -211,6 +217,7 @@ class Agent:
             self._receive_from_previous_node,
             {
                 copy_survey.QUESTION: self.survey.own,
+                web.QUESTION: self.web.history,
                 next_node.QUESTION: self.links.own_address,
                 code_versions.QUESTION: code.answer,
                 sharing.QUESTION: self.compiler_cache.answer,
@@ -291,8 +298,15 @@ class Agent:
         self.status.start(loop)  # first, so that each job with a journal answers `resilient status`
         self.survey.start(loop)
         self.control.start(loop)
-        script = os.path.basename(self.options.launch.target)
-        self.journal.begin(self.options.config, self._start_s, time.time(), script)
+        self.journal.begin(
+            self.options.config,
+            self._start_s,
+            time.time() - (time.monotonic() - self._start_s),
+            os.path.basename(self.options.launch.target),
+            node=self.options.node,
+            run_id=self.options.run_id,
+            checkpoint_dir=self.options.checkpoint_dir,
+        )
         is_fit = loop.create_task(self._wait_fit())  # the zygote imports torch meanwhile
         is_probed = loop.create_task(self._probe_gpu_memory(is_fit))
         has_copies = loop.create_task(self._start_copies())
@@ -801,6 +815,9 @@ class Agent:
     def _on_decision(
         self, before: JobState, event: ev.Event, decision: Decision, now_s: float
     ) -> None:
+        # The last step tells for how long the ranks have waited for a node that is lost.
+        if decision.faults and before.phase is Phase.RUNNING and (seen := self._step_seen(before)):
+            self.journal.add_step(now_s, seen)
         self.journal.add(now_s, event, decision)
         self.records.write(decision.effects)
         self._is_disk_empty = decision.state.persisted_step is None
@@ -809,12 +826,23 @@ class Agent:
         # The message comes after the effects, because a slow terminal must not delay a recovery.
         self.loop.call_soon(self.console.tell, before, event, decision, now_s, self._step_read[1])
 
+    def _step_seen(self, job: JobState) -> StepSeen | None:
+        """Return the newest step of the ranks of this node, or None if they have made none."""
+        ranks = self.pool.describe()
+        ages_s = [age_s for age_s in ranks["last_step_s"].values() if age_s is not None]
+        if not (job.managed and ages_s and job.is_current(ranks["generation"])):
+            return None
+        return StepSeen(ranks["generation"], max(ranks["steps"].values()), min(ages_s))
+
     def _tell_slow(self, finding: SlownessReport) -> None:
         self.console.say(f"step {self.pool.newest_step}: {finding.text}")
 
     def _took_over(self, state: JobState, inputs: failover.FailoverInputs, now_s: float) -> None:
         if self.leading is not None and not inputs.is_beginning:
-            self.journal.add_failover(now_s, inputs, self.leading.term, state)
+            contacts = self._contacts()
+            has_heard = contacts.leader in (None, self.options.node)
+            before = contacts.former_leader if has_heard else contacts.leader
+            self.journal.add_failover(now_s, inputs, self.leading.term, state, before or "")
 
     # ------------------------------------------------------------ other agents
 
@@ -847,6 +875,17 @@ class Agent:
             return None
         question, timeout_s = copy_survey.QUESTION, copy_survey.TIMEOUT_S
         return await peers.ask(other, self._hello(), self._key(), question, NodeCopies, timeout_s)
+
+    async def _ask_for_history(self) -> bytes | None:
+        """Return what the page of the leader shows of the past, or None if it does not answer."""
+        if (name := self._contacts().leader) is None:
+            return None
+        if name not in self._contacts().nodes:  # a node of a large job knows only a few others
+            await self._look_around()
+        if (leader := self._contacts().nodes.get(name)) is None:
+            return None
+        limits = web.HISTORY_TIMEOUT_S, web.MAX_HISTORY_BYTES
+        return await peers.ask(leader, self._hello(), self._key(), web.QUESTION, bytes, *limits)
 
     async def _ask_for_code(self, subject: str, name: str, topic: str) -> bytes | None:
         """Ask another agent for source files, or for compiled ones."""
@@ -888,6 +927,9 @@ class Agent:
         self.loop.call_later(SHOW_S, self._show)
         if self.pool.managed:
             self.console.show(self.describe())
+        job = self.leading.job if self.leading is not None else None
+        if job is not None and job.phase is Phase.RUNNING and (seen := self._step_seen(job)):
+            self.journal.add_step_if_due(time.monotonic(), seen)
         if self.meeting is None:
             return  # `_run` names the waits before the rendezvous
         if what := self._awaited():

@@ -25,26 +25,25 @@ from resilient.errors import ConfigError
 from resilient.stderr import one_line, printable
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.copies import JobCopies
+from resilient_run.report.history import History
 from resilient_run.report.journal import (
     FILE_NAME,
-    MAX_LINE_BYTES,
     UNREADABLE,
-    Journal,
     find_journal,
     newest_journal,
-    parse_header,
-    read_journal,
+    read_header,
 )
-from resilient_run.report.live import page, page_data
+from resilient_run.report.live import curve_data, page, page_data
 from resilient_run.report.metrics import curve_of
-from resilient_run.report.summary import Summary, summarize
-from resilient_run.report.text import counted, summary_text, update_text
+from resilient_run.report.summary import Summary, time_of_day
+from resilient_run.report.text import counted, summary_text, table, update_text
 
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0
 COPIES_SOCKET = "copies.sock"
 COPIES_TIMEOUT_S = 8.0  # the agent first waits for the other nodes
 MAX_STATUS_BYTES = 16 * 2**20
+NOT_LED = "this node has not led the job: the log directory of the leader has the report"
 
 _T = TypeVar("_T")
 
@@ -79,7 +78,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     report = commands.add_parser(
         "report",
         help="show what happened in a job",
-        description="Show the faults and recoveries of a job, and the time that they have taken.",
+        description="Show the incidents of a training, their machines, and what they have cost.",
     )
     report.add_argument(
         "logdir", metavar="LOGDIR", help="the log directory of the job, or its journal"
@@ -91,7 +90,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     status = commands.add_parser(
         "status",
         help="show what a job is doing now",
-        description="Show the step, the ranks and the recoveries of a job.",
+        description="Show the step, the ranks and the incidents of a job.",
     )
     status.add_argument(
         "logdir",
@@ -104,21 +103,21 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _report(arguments: argparse.Namespace) -> int:
     path = find_journal(arguments.logdir)
-    journal = read_journal(path)
-    summary = summarize(journal)
+    history = History(path)
+    summary, now = _summary_of(history, path)
     if arguments.html:
         curve = curve_of(path, arguments.metric or "loss")
         if arguments.metric and not curve.points():
             raise ConfigError(f"the job has not logged {curve.name!r}: use a name from job.log()")
-        data = {"past": page_data(summary, curve)}
+        data = {"past": page_data(summary), "curve": curve_data(curve)}
         try:
             Path(arguments.html).write_text(page(data), encoding="utf-8")
         except OSError as error:
             raise ConfigError(f"cannot write {arguments.html!r}: {error.strerror}") from None
     if arguments.json:
-        print(json.dumps(summary_to_json(summary), indent=2))
+        print(json.dumps({**summary_to_json(summary), "journals": history.paths}, indent=2))
         return 0
-    _print(arguments.logdir, summary, None if summary.outcome else _ask(path))
+    _print(arguments.logdir, path, history, summary, now)
     return 0
 
 
@@ -128,39 +127,53 @@ def _status(arguments: argparse.Namespace) -> int:
         print(printable(_table_of(running)), flush=True)
         raise ConfigError(f"{len(running)} jobs are running: name one of these directories")
     path = find_journal(arguments.logdir) if arguments.logdir else _newest_default_journal(running)
-    summary, now = summarize(read_journal(path)), _ask(path)
+    history = History(path)
+    summary, now = _summary_of(history, path)
     if now is not None:
         is_reported = now.update in map(update_text, summary.updates)
         print(printable(_now_text(msgspec.structs.replace(now, update="") if is_reported else now)))
-    elif summary.outcome is None and not _has_only_followed(summary.journal):
-        print("no agent answers: the job was killed")
-    _print(arguments.logdir, summary, now)
+    _print(arguments.logdir, path, history, summary, now)
     return 0
 
 
-def _print(logdir: str | None, summary: Summary, now: _AgentStatus | None) -> None:
+def _summary_of(history: History, path: str) -> tuple[Summary, _AgentStatus | None]:
+    """Return the history until now, and the answer of the agent that writes this journal."""
+    now = _ask(path)
+    summary = history.read(now.since_s if now else None)
+    if summary.outcome is not None:
+        return summary, now
+    if not history.paths and history.header.config.max_nodes > 1:
+        return replace(summary, missing=(NOT_LED,)), now
+    if now is not None:
+        # The journal has only some of the steps.
+        return replace(summary, num_steps=max([summary.num_steps, *now.steps.values()])), now
+    if summary.journal.path != path and _ask(summary.journal.path) is not None:
+        return summary, None
+    node, when = summary.journal.header.node, time_of_day(summary.unix_s(summary.until_s))
+    end = (
+        f"everything after {when}. The agent of node {node} does not answer here: it was killed, "
+        "or it runs on another machine. A later leader may have its journal elsewhere"
+    )
+    return replace(summary, is_silent=True, missing=(*summary.missing, end)), None
+
+
+def _print(
+    logdir: str | None, path: str, history: History, summary: Summary, now: _AgentStatus | None
+) -> None:
     """Print the report. For a running job, add its copies and what each fault would cost."""
-    journal = summary.journal
     found = JobCopies()
     if now is not None and not summary.outcome:
-        found = _read(journal.path, COPIES_SOCKET, JobCopies, COPIES_TIMEOUT_S) or found
+        found = _read(path, COPIES_SOCKET, JobCopies, COPIES_TIMEOUT_S) or found
     lines = _copies_lines(found)
-    if _has_only_followed(journal):
-        lines.append(
-            "this node has not led the job: the log directory of the leader has the report"
-        )
-        print(printable("\n".join(lines)))
+    if NOT_LED in summary.missing:
+        print(printable("\n".join([*lines, NOT_LED])))
         return
-    if now is not None:
-        summary = summarize(journal, journal.header.now_s + now.since_s)
-        # The journal has only the steps after which something has happened.
-        summary = replace(summary, num_steps=max([summary.num_steps, *now.steps.values()]))
-        if found.copies:
-            # The agent knows newer copies than the journal.
-            summary = replace(summary, persisted_step=None, bucket_step=None)
+    if found.copies:  # the agent knows newer copies than the journal
+        summary = replace(summary, persisted_step=None, bucket_step=None)
     print(printable("\n".join([summary_text(summary), *lines])))
-    if journal.path != logdir:  # the newest journal in this directory
-        print(f"journal: {journal.path}")
+    if (newest := os.path.normpath(summary.journal.path)) != os.path.normpath(logdir or "."):
+        more = f" and {counted(len(history.paths) - 1, 'earlier one')}" * (len(history.paths) > 1)
+        print(f"journal: {newest}{more}")
 
 
 def _copies_lines(found: JobCopies) -> list[str]:
@@ -171,11 +184,6 @@ def _copies_lines(found: JobCopies) -> list[str]:
     lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
     lines += filter(None, (found.interval, found.shortage))
     return [f"newest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
-
-
-def _has_only_followed(journal: Journal) -> bool:
-    """Return whether the journal is that of one of several nodes, which has decided nothing."""
-    return journal.header.config.max_nodes > 1 and not any(its.phase for its in journal.records)
 
 
 def _now_text(now: _AgentStatus) -> str:
@@ -214,14 +222,13 @@ def _table_of(directories: list[str]) -> str:
     rows = [("script", "step", "ranks", "phase", "directory")]
     for directory in directories:
         path, script, cells = os.path.join(directory, FILE_NAME), "?", ("?", "?", "?")
-        with suppress(ConfigError, OSError), open(path, "rb") as file:
-            script = one_line(parse_header(file.readline(MAX_LINE_BYTES), path).script)
+        with suppress(ConfigError):
+            script = one_line(read_header(path).script)
         if (now := _ask(path)) is not None:
             step = max(now.steps.values(), default=0)
             cells = str(step), str(now.world_size), now.phase.replace("forming", "starting")
         rows.append((script, *cells, directory))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join(table(rows))
 
 
 def _newest_default_journal(running: list[str]) -> str:

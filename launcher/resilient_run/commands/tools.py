@@ -2,7 +2,7 @@
 
     resilient adapt -- COMMAND      run a program that starts torchrun itself, with recovery
     resilient check SCRIPT [ARGS]   test whether a script trains the same model with faults
-    resilient report LOGDIR         show the faults and recoveries of a job, and the time lost
+    resilient report LOGDIR         show the incidents of a training, and the time lost
     resilient status [LOGDIR]       the same for a running job, with the step of each rank
     resilient drain NODE [LOGDIR]   take a node out of a running job, without losing a step
     resilient update [LOGDIR]       give a running job the code that is on disk now

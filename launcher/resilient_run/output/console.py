@@ -43,6 +43,7 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.decisions.updates import OTHER_CODE
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
+from resilient_run.report.history import History
 from resilient_run.report.journal import Record, read_journal
 from resilient_run.report.summary import Recovery, Summarizer, summarize
 from resilient_run.report.text import (
@@ -435,9 +436,11 @@ class Console:
         if outcome is Outcome.DONE:  # the job may have made no step after its last error
             self._show_traceback()
         try:
-            events = read_journal(journal.path, journal.unwritten)
-            summary = summarize(events)
-            if events.header.config.max_nodes == 1:  # each finding of this node had its line
+            if journal.unwritten:  # the disk is full, so a part of the journal is only here
+                summary = summarize(read_journal(journal.path, journal.unwritten))
+            else:
+                summary = History(journal.path, ends_here=True).read()
+            if summary.journal.header.config.max_nodes == 1:  # each finding had its line
                 summary = replace(summary, health=())
             if written_step > (summary.persisted_step or 0):
                 summary = replace(summary, persisted_step=written_step)

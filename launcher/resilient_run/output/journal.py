@@ -13,8 +13,11 @@ journal is complete as soon as there is space again.
 
 from __future__ import annotations
 
+import hashlib
 import os
+import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 
 import msgspec
 
@@ -22,6 +25,7 @@ from resilient.protocol.events import Event
 from resilient.protocol.model import Config, Outcome
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.health.threads import in_thread
 from resilient_run.rendezvous.codec import serialize
 from resilient_run.report.journal import (
     FILE_NAME,
@@ -30,10 +34,13 @@ from resilient_run.report.journal import (
     Header,
     InBucket,
     Record,
+    StepSeen,
     TookOver,
 )
 
 MAX_UNWRITTEN_BYTES = 16 << 20
+MIN_STEP_PAUSE_S, MAX_STEP_PAUSE_S, STEP_PAUSE_SHARE = 2.0, 60.0, 0.01
+"""A leader notes its step after this share of its agent's age, within these limits."""
 
 
 class JournalWriter:
@@ -52,19 +59,51 @@ class JournalWriter:
         self.unwritten = b""
         self._say = say
         self._has_logged = False
+        self._lock = threading.Lock()
+        self._began_s = self._noted_s = 0.0
+        self._noted: tuple[int, int] | None = None  # the generation and the step
+        self._noting: Future[OSError | None] | None = None
 
-    def begin(self, config: Config, now_s: float, unix_s: float, script: str = "") -> None:
-        """Write the first line. script: the name of the script without its directory."""
-        self._write(Header(VERSION, config, unix_s, now_s, script))
+    def begin(
+        self,
+        config: Config,
+        now_s: float,
+        unix_s: float,
+        script: str = "",
+        *,
+        node: str = "",
+        run_id: str = "",
+        checkpoint_dir: str = "",
+    ) -> None:
+        """Write the first line. For the arguments, see `Header`."""
+        self._began_s = self._noted_s = now_s
+        job = run_id and _digest(f"{run_id}/{config.training.number}")
+        checkpoints = checkpoint_dir and _digest(os.path.abspath(checkpoint_dir))
+        self._write(Header(VERSION, config, unix_s, now_s, script, node, job, checkpoints))
 
     def add(self, now_s: float, event: Event, decision: Decision) -> None:
         self._write(Record.of(now_s, event, decision))
 
     def add_failover(
-        self, now_s: float, inputs: FailoverInputs, term: int, state: JobState
+        self, now_s: float, inputs: FailoverInputs, term: int, state: JobState, predecessor: str
     ) -> None:
         """Write what a new leader knows of the job when it takes over from another leader."""
-        self._write(Record(now_s, TookOver.of(term, inputs), state.phase, ()))
+        self._write(Record(now_s, TookOver.of(term, inputs, predecessor), state.phase, ()))
+
+    def add_step(self, now_s: float, seen: StepSeen) -> None:
+        self._write(Record(now_s, seen, None, ()))
+
+    def add_step_if_due(self, now_s: float, seen: StepSeen) -> None:
+        """Write a new step from time to time, for the picture of the pace.
+
+        A thread does so, because a disk that hangs must not stop a healthy job.
+        """
+        pause_s = STEP_PAUSE_SHARE * (now_s - self._began_s)
+        is_due = now_s - self._noted_s >= min(max(pause_s, MIN_STEP_PAUSE_S), MAX_STEP_PAUSE_S)
+        is_idle = self._noting is None or self._noting.done()
+        if is_due and is_idle and self._noted != (seen.generation, seen.step):
+            self._noted_s, self._noted = now_s, (seen.generation, seen.step)
+            self._noting = in_thread(self._append, _line(Record(now_s, seen, None, ())))
 
     def add_bucket_step(self, now_s: float, step: int) -> None:
         """Write which step is the newest one in the object storage."""
@@ -75,16 +114,33 @@ class JournalWriter:
         self._write(Record(now_s, GaveUp(outcome), None, (), reason))
 
     def _write(self, line: Header | Record) -> None:
-        data = serialize(line, msgspec.json.encode) + b"\n"
-        if len(self.unwritten) <= MAX_UNWRITTEN_BYTES:  # only a full disk loses lines
-            self.unwritten += data
-        try:
-            # A disk that becomes full takes only a part of the bytes. The rest follows later.
-            self.unwritten = self.unwritten[os.write(self._fd, self.unwritten) :]
-        except OSError as error:  # a full disk must not end the training
-            if not self._has_logged:
-                self._has_logged = True
-                self._say(f"the journal cannot be written: {error.strerror}")
+        error = self._append(_line(line))
+        if error is not None and not self._has_logged:  # a full disk must not end the training
+            self._has_logged = True
+            self._say(f"the journal cannot be written: {error.strerror}")
+
+    def _append(self, data: bytes) -> OSError | None:
+        """Write a line after those that wait, and return the error. Any thread may call this."""
+        with self._lock:
+            if len(self.unwritten) <= MAX_UNWRITTEN_BYTES:  # only a full disk loses lines
+                self.unwritten += data
+            try:
+                # A disk that becomes full takes only a part of the bytes. The rest follows later.
+                self.unwritten = self.unwritten[os.write(self._fd, self.unwritten) :]
+            except OSError as error:
+                return error
+        return None
 
     def close(self) -> None:
-        os.close(self._fd)
+        with self._lock:
+            os.close(self._fd)
+            self._fd = -1  # a late thread must not write to the next file with this number
+
+
+def _line(line: Header | Record) -> bytes:
+    return serialize(line, msgspec.json.encode) + b"\n"
+
+
+def _digest(text: str) -> str:
+    """Return a name that does not show the text. The id of a job can be enough to join it."""
+    return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]

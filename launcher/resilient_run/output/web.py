@@ -1,7 +1,10 @@
 """Serves the page of the job (`--dashboard`) and its metrics (`--metrics`) over HTTP.
 
-No request makes the agent work: once a second, a thread reads what the job has written, and a
-request gets the newest result. The server only reads, and it knows three paths. Everything that a
+Once a second, a thread reads the journal and the logged values of this node. The history of the
+training is read only while somebody looks, by the leader, in a thread and at most once a second.
+Another node asks the leader for it. So all pages agree, also without a shared file system.
+
+The server only reads, and it knows three paths. Everything that a
 client sends or fails to send is bounded.
 """
 
@@ -14,21 +17,26 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import msgspec
 
 from resilient.errors import ConfigError
+from resilient_run.health.threads import in_thread
 from resilient_run.network.endpoints import join_host_port, split_host_port
 from resilient_run.options import Options
 from resilient_run.output.console import StepTimer
 from resilient_run.rendezvous.tcp.dns import as_address
 from resilient_run.rendezvous.tcp.handshake import lengthen_queue
-from resilient_run.report.live import Follower, page, page_data
+from resilient_run.report.history import History
+from resilient_run.report.live import MAX_SHOWN, Follower, curve_data, page, page_data
 from resilient_run.report.summary import Summary
 
 READ_EVERY_S = 1.0
+QUESTION = "history"
+HISTORY_TIMEOUT_S = 3.0
+MAX_HISTORY_BYTES = 16 << 20
 LINGER_S = 1.5  # a page asks once a second
 MAX_CONNECTIONS = 64
 ACCEPTED_AT_ONCE = 8
@@ -39,8 +47,40 @@ CONNECTION_TIMEOUT_S = 10.0
 _STATUS = {200: "OK", 400: "Bad Request", 403: "Forbidden", 404: "Not Found"}
 _STATUS |= {405: "Method Not Allowed", 500: "Internal Server Error"}
 _HTML = "text/html; charset=utf-8"
-_Answer = Callable[[], tuple[str, bytes]]
+_Answer = Callable[[], Awaitable[tuple[str, bytes]]]
 """Returns the type of the content, and the content."""
+
+
+class _Recent:
+    """Calls a slow function for many askers: one call at a time, and at most once a second.
+
+    Attributes:
+        newest: the last result that was not None.
+        is_stale: the last call has given no result, or not in time.
+    """
+
+    def __init__(self, fetch: Callable[[], Awaitable[bytes | None]], timeout_s: float) -> None:
+        self._fetch, self._timeout_s = fetch, timeout_s
+        self._task: asyncio.Task[None] | None = None
+        self._began_s = -READ_EVERY_S
+        self.newest: bytes | None = None
+        self.is_stale = True
+
+    async def renew(self) -> None:
+        """Wait until `newest` is recent, or for the timeout."""
+        is_due = time.monotonic() - self._began_s >= READ_EVERY_S
+        if self._task is None or (self._task.done() and is_due):
+            self._began_s, self._task = time.monotonic(), asyncio.create_task(self._call())
+        await asyncio.wait([self._task], timeout=self._timeout_s)
+        self.is_stale |= not self._task.done()
+
+    async def _call(self) -> None:
+        result = await self._fetch()
+        self.newest, self.is_stale = result or self.newest, result is None
+
+
+async def _no_leader() -> None:
+    return None
 
 
 class Web:
@@ -51,6 +91,7 @@ class Web:
         describe: returns what this node's ranks do now.
         say: writes one line for people.
         copies: returns the `JobCopies` for the page.
+        ask_leader: puts QUESTION to the leader, and returns its `history` or None.
     """
 
     def __init__(
@@ -60,11 +101,19 @@ class Web:
         describe: Callable[[], dict[str, Any]],
         say: Callable[[str], None],
         copies: Callable[[], dict[str, Any]] = dict,
+        ask_leader: Callable[[], Awaitable[bytes | None]] = _no_leader,
     ) -> None:
         self._options, self._describe, self._say, self._copies = options, describe, say, copies
         self._follower, self._timer = Follower(journal), StepTimer()
         self._summary: Summary | None = None
-        self._past = msgspec.Raw(b"null")  # what the page shows of the past, encoded
+        self._curve = msgspec.Raw(b"null")
+        self._journal = journal
+        self._history: History | None = None
+        self._own = _Recent(
+            lambda: asyncio.wrap_future(in_thread(self._read_history)), HISTORY_TIMEOUT_S - 1
+        )
+        self._of_leader = _Recent(ask_leader, HISTORY_TIMEOUT_S)
+        self._has_failed = False
         self._asked_s = -LINGER_S  # when a page asked for the newest data
         self._is_over = threading.Event()
         self._servers: list[asyncio.Server] = []
@@ -81,7 +130,11 @@ class Web:
         host, port = "", 0
         if dashboard is not None:
             text = page()
-            paths = {"/": lambda: (_HTML, text.encode()), "/job.json": self._job}
+
+            async def front() -> tuple[str, bytes]:
+                return _HTML, text.encode()
+
+            paths: dict[str, _Answer] = {"/": front, "/job.json": self._job}
             if metrics == dashboard:
                 paths["/metrics"] = self._render_metrics
             host, port = await self._listen("--dashboard", dashboard, paths, _policy(text))
@@ -144,32 +197,51 @@ class Web:
         for connection in list(self._connections):
             connection.abort()
 
-    # ------------------------------------------------------------ in the thread
+    # ------------------------------------------------------------ in threads
 
     def _follow(self) -> None:
-        has_failed = False
         is_over = False
         while not is_over:
             is_over = self._is_over.wait(READ_EVERY_S)  # then, this is the last time
             try:
-                summary = self._follower.read(time.monotonic())
-                data = page_data(summary, self._follower.curve)
-                self._past, self._summary = msgspec.Raw(msgspec.json.encode(data)), summary
+                self._summary = self._follower.read(time.monotonic())
+                self._curve = msgspec.Raw(msgspec.json.encode(curve_data(self._follower.curve)))
             except Exception as error:  # the training must not suffer from it
-                if not has_failed:
-                    self._say(f"the page and the metrics could not be updated: {error!r}")
-                has_failed = True
+                self._tell_failure(error)
+
+    def _read_history(self) -> bytes | None:
+        try:
+            self._history = self._history or History(self._journal, ends_here=True)
+            summary = self._history.read(time.monotonic() - self._history.header.now_s)
+            return msgspec.json.encode(page_data(summary, MAX_SHOWN))
+        except Exception as error:
+            self._tell_failure(error)
+            return None
+
+    def _tell_failure(self, error: Exception) -> None:
+        if not self._has_failed:
+            self._say(f"the page and the metrics could not be updated: {error!r}")
+        self._has_failed = True
 
     # ------------------------------------------------------------ answers
 
-    def _job(self) -> tuple[str, bytes]:
+    async def history(self) -> bytes | None:
+        """Answer QUESTION with what the page shows of the past, as JSON. None: it is not read."""
+        await self._own.renew()
+        return None if self._own.is_stale else self._own.newest
+
+    async def _job(self) -> tuple[str, bytes]:
         self._asked_s = time.monotonic()
+        follows = self._options.rendezvous.has_peers and not self._describe()["leads"]
+        past = self._of_leader if follows else self._own
+        await past.renew()
         now = self._describe() | self._copies()
         now["step_s"] = self._timer.step_s(now)
-        data = {"node": self._options.node, "now": now, "past": self._past}
+        data: dict[str, object] = {"node": self._options.node, "now": now, "curve": self._curve}
+        data |= {"past": msgspec.Raw(past.newest or b"null"), "is_stale": past.is_stale}
         return "application/json", msgspec.json.encode(data)
 
-    def _render_metrics(self) -> tuple[str, bytes]:
+    async def _render_metrics(self) -> tuple[str, bytes]:
         text: tuple[str, bytes] = self._metrics.render(self._summary, self._describe())
         return text
 
@@ -197,7 +269,7 @@ class _Connection(asyncio.Protocol):
     ) -> None:
         self._others, self._paths, self._policy, self._say = others, paths, policy, say
         self._request = b""
-        self._has_answered = False
+        self._answering: asyncio.Task[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -210,22 +282,30 @@ class _Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._timer.cancel()
+        if self._answering is not None:
+            self._answering.cancel()
         self._others.discard(self)
 
     def abort(self) -> None:
         """End the connection at once."""
         self._transport.abort()
 
+    def eof_received(self) -> bool:
+        return self._answering is not None  # a client may close its half before the answer
+
     def data_received(self, data: bytes) -> None:
-        if self._has_answered:
+        if self._answering is not None:
             return
         self._request += data
         head, end, _ = self._request.partition(b"\r\n\r\n")
         if not end and len(self._request) <= MAX_REQUEST_BYTES:
             return
-        self._has_answered = True
+        self._answering = asyncio.create_task(self._send(head, is_complete=bool(end)))
+
+    async def _send(self, head: bytes, *, is_complete: bool) -> None:
         try:
-            status, kind, body = self._answer(head.decode("latin-1")) if end else _refuse(400)
+            text = head.decode("latin-1")
+            status, kind, body = await self._answer(text) if is_complete else _refuse(400)
         except Exception as error:  # an exception here would end the job
             self._say(f"a request to the page of the job has failed: {error!r}")
             status, kind, body = _refuse(500)
@@ -244,7 +324,7 @@ class _Connection(asyncio.Protocol):
         self._transport.write("\r\n".join(headers).encode() + b"\r\n\r\n" + body * (not is_head))
         self._transport.close()
 
-    def _answer(self, head: str) -> tuple[int, str, bytes]:
+    async def _answer(self, head: str) -> tuple[int, str, bytes]:
         first, *lines = head.split("\r\n")
         method, _, rest = first.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
@@ -257,7 +337,7 @@ class _Connection(asyncio.Protocol):
             return _refuse(405)
         if path not in self._paths:
             return _refuse(404, f"There is only {' and '.join(self._paths)} here.")
-        return 200, *self._paths[path]()
+        return 200, *await self._paths[path]()
 
 
 def _refuse(status: int, text: str = "") -> tuple[int, str, bytes]:

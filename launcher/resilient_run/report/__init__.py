@@ -1,4 +1,5 @@
 """The report of a job, made from its journal. Begin to read at summary.py.
 
-`journal` reads the lines, `summary` computes numbers from them, and `text` writes these as text.
+`journal` reads the lines, and `history` joins the journals of a training. `summary` computes
+numbers from them, and `incidents` groups these by cause. `text` and `as_json` write the result.
 """

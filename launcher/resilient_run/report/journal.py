@@ -13,6 +13,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -42,6 +43,9 @@ class Header(Struct, frozen=True):
         start_unix_s, now_s: the start of the agent, since the epoch and on its monotonic clock.
         script: the name of the script without its directory. The command line is left out, because
             it may contain passwords, and users attach journals to bug reports.
+        node: the name of the node.
+        job, checkpoints: digests of the job id and of the checkpoint directory, by which history.py
+            finds the other journals of a training. "": there is none.
     """
 
     version: int
@@ -49,6 +53,13 @@ class Header(Struct, frozen=True):
     start_unix_s: float
     now_s: float = field(name="now")
     script: str = ""
+    node: str = ""
+    job: str = ""
+    checkpoints: str = ""
+
+    def unix_s(self, now_s: float) -> float:
+        """Convert a time of the agent's monotonic clock to seconds since the epoch."""
+        return self.start_unix_s + (now_s - self.now_s)
 
 
 class TookOver(Message, frozen=True):
@@ -58,15 +69,18 @@ class TookOver(Message, frozen=True):
         reported: the inputs without the last plan.
         published: the last plan with its archive, in MessagePack. JSON could not hold the archive,
             because it allows only texts as keys.
+        predecessor: the node that has led before; "" if this node has not seen it.
     """
 
     term: int
     reported: FailoverInputs
     published: bytes
+    predecessor: str = ""
 
     @classmethod
-    def of(cls, term: int, inputs: FailoverInputs) -> TookOver:
-        return cls(term, replace(inputs, published=None), msgspec.msgpack.encode(inputs.published))
+    def of(cls, term: int, inputs: FailoverInputs, predecessor: str = "") -> TookOver:
+        published = msgspec.msgpack.encode(inputs.published)
+        return cls(term, replace(inputs, published=None), published, predecessor)
 
     def __post_init__(self) -> None:
         _ = self.inputs  # a damaged plan must make the line unreadable, and not fail in a reader
@@ -80,6 +94,17 @@ class InBucket(Message, frozen=True):
     """This step is the newest one in the object storage. No decision depends on it."""
 
     step: int
+
+
+class StepSeen(Message, frozen=True):
+    """The ranks of the leader's node have committed this many steps. No decision depends on it.
+
+    age_s: how long ago they have committed the last one.
+    """
+
+    generation: int
+    step: int
+    age_s: float
 
 
 class GaveUp(Message, frozen=True):
@@ -97,7 +122,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
     """
 
     now_s: float = field(name="now")
-    event: Event | TookOver | InBucket | GaveUp
+    event: Event | TookOver | InBucket | StepSeen | GaveUp
     phase: Phase | None
     effects: tuple[Effect, ...]
     reason: str = ""
@@ -174,7 +199,13 @@ def newest_journal(directories: Iterable[str], owners: Collection[int]) -> str |
 
     In a directory that everybody can write to, another user could otherwise leave a newer journal.
     """
-    found = []
+    found = journals_in(directories, owners)
+    return max(found, key=lambda path: (found[path], path), default=None)
+
+
+def journals_in(directories: Iterable[str], owners: Collection[int]) -> dict[str, int]:
+    """Return the journals in the directories of these users, each with its last change in ns."""
+    found = {}
     for directory in directories:
         path = os.path.join(directory, FILE_NAME)
         try:
@@ -182,8 +213,8 @@ def newest_journal(directories: Iterable[str], owners: Collection[int]) -> str |
         except OSError:
             continue  # there is none, or it has been removed
         if owner in owners and stat.S_ISREG(status.st_mode):
-            found.append((status.st_mtime_ns, path))
-    return max(found)[1] if found else None
+            found[path] = status.st_mtime_ns
+    return found
 
 
 def lines_of(file: BinaryIO) -> Iterator[bytes]:
@@ -229,13 +260,8 @@ def read_journal(path: str, unwritten: bytes = b"") -> Journal:
     Raises:
         ConfigError: the file cannot be read, or its first line is not a journal's.
     """
-    try:
-        if os.path.exists(path) and not os.path.isfile(path):
-            raise ConfigError(_neither(path))  # to open a pipe would wait for somebody to write
-        with open(path, "rb") as file:
-            *lines, torn = lines_of(file)
-    except OSError as error:
-        raise ConfigError(f"cannot read the journal {path!r}: {error.strerror}") from None
+    with _opened(path) as file:
+        *lines, torn = lines_of(file)
     lines += (torn + unwritten).split(b"\n")
     torn = lines.pop()  # empty after a complete last line
     if not lines and torn:
@@ -244,6 +270,23 @@ def read_journal(path: str, unwritten: bytes = b"") -> Journal:
     parsed = list(map(parse_record, lines[1:]))
     damaged = (number for number, record in enumerate(parsed, start=2) if record is None)
     return Journal(path, header, tuple(filter(None, parsed)), tuple(damaged))
+
+
+def read_header(path: str) -> Header:
+    """Read only the first line of a journal. The errors are those of `read_journal`."""
+    with _opened(path) as file:
+        return parse_header(file.readline(MAX_LINE_BYTES), path)
+
+
+@contextmanager
+def _opened(path: str) -> Iterator[BinaryIO]:
+    try:
+        if os.path.exists(path) and not os.path.isfile(path):
+            raise ConfigError(_neither(path))  # to open a pipe would wait for somebody to write
+        with open(path, "rb") as file:
+            yield file
+    except OSError as error:
+        raise ConfigError(f"cannot read the journal {path!r}: {error.strerror}") from None
 
 
 def _neither(path: str) -> str:

@@ -10,7 +10,6 @@ import json
 import os
 import time
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +26,8 @@ from resilient_run.report.journal import (
 from resilient_run.report.metrics import Curve, LoggedValues
 from resilient_run.report.summary import Summarizer, Summary
 
-MAX_SHOWN = 100
-"""The newest generations, recoveries and scale-ups that the page shows."""
+MAX_SHOWN = 200
+"""The live page shows so many of the newest incidents, and of the costliest machines."""
 _NO_DATA = '<script type="application/json" id="data">null</script>'
 
 
@@ -59,23 +58,17 @@ class Follower:
         return self._summarizer.summary(Journal(self._journal.path, header), now_s)
 
 
-def page_data(summary: Summary, curve: Curve) -> dict[str, Any]:
-    """Return what the page shows of the past of a job."""
-    newest = replace(
-        summary,
-        generations=summary.generations[-MAX_SHOWN:],
-        recoveries=summary.recoveries[-MAX_SHOWN:],
-        scale_ups=summary.scale_ups[-MAX_SHOWN:],
-        slowdowns=summary.slowdowns[-MAX_SHOWN:],
-        meshes=summary.meshes[-1:],
-    )
+def page_data(summary: Summary, max_rows: int | None = None) -> dict[str, Any]:
+    """Return what the page shows of the past of a training. max_rows: see `summary_to_json`."""
     return {
         "title": summary.journal.header.script,
-        **summary_to_json(newest),
-        "num_recoveries": len(summary.recoveries),
+        **summary_to_json(summary, max_rows),
         "usual_step_s": summary.usual_step_s,
-        "curve": {"name": curve.name, "points": curve.points()},
     }
+
+
+def curve_data(curve: Curve) -> dict[str, Any]:
+    return {"name": curve.name, "points": curve.points()}
 
 
 def page(data: Mapping[str, Any] | None = None) -> str:

@@ -4,7 +4,7 @@ A *recovery* begins with the first fault of a generation, and ends with the next
 another fault occurs before this step, it belongs to the same recovery. There are no gaps between
 the phases of a recovery, so their sum is its duration:
 
-    detect        from the beginning of the fault to its first sign (unknown for an external fault)
+    detect        from the beginning of the fault to its first sign
     stop          until every rank has left the generation or is dead (COLLECTING)
     replace       until the new workers are ready, and the next plan is published
     communicate   until the last rank has its process groups
@@ -12,11 +12,16 @@ the phases of a recovery, so their sum is its duration:
     restore       until the last rank has the state of the resume point
     first step    until the first step is committed
 
-If another fault ends an attempt, *stop* lasts until the COLLECTING of the last attempt.
+If another fault ends an attempt, *stop* lasts until the COLLECTING of the last attempt. A lost node
+or a failed collective is taken to begin when the next step of the leader's ranks was due. The
+beginning of another external fault is unknown.
 
 A *scale-up* is a change of the ranks without a fault: the ranks leave their generation because
 other nodes have joined, or because a health check has excluded a slot. It has the same phases,
 except *detect*. If a fault occurs before the first step, it counts as a recovery.
+
+The records may come from several leaders and starts (history.py). The time from the end of a start
+to the first step of the next one has the same phases. Its *stop* lasts until the new agent begins.
 
 The *time lost* to a recovery or a scale-up is the sum of its phases. If training continues from an
 older step, the usual time of the repeated steps is added. The interrupted part of a step is not
@@ -33,11 +38,15 @@ from __future__ import annotations
 
 import copy
 import itertools
-from dataclasses import astuple, dataclass, field, replace
+import math
+import time
+from collections.abc import Iterable
+from dataclasses import KW_ONLY, astuple, dataclass, field, replace
+from typing import NamedTuple, TypeVar
 
 from resilient.protocol import events as ev
 from resilient.protocol.activity import ServiceUse
-from resilient.protocol.anomalies import StepSpans, has_steps, joined_steps
+from resilient.protocol.anomalies import StepSpans, WrongStep, has_steps, joined_steps
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
@@ -46,15 +55,29 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Plan,
+    RankStack,
     ResumeKind,
     Slot,
     Update,
     Worker,
+    stop_reason,
 )
+from resilient.protocol.ranks import from_ranks, from_spans
+from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.policy import root_cause
-from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.members.placement import is_chosen, show
-from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, TookOver
+from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, StepSeen, TookOver
+from resilient_run.report.pace import PaceCurve, PaceMarks
+
+
+class Site(NamedTuple):
+    """A node, and the name of its machine for the scheduler. This is "" if it is not known."""
+
+    node: str
+    machine: str = ""
+
+    def __str__(self) -> str:
+        return self.node if self.machine in ("", self.node) else f"{self.node} on {self.machine}"
 
 
 @dataclass(frozen=True)
@@ -85,7 +108,17 @@ class Standstill:
         old_world_size, world_size: number of ranks before and after. None: no generation followed.
         began_s: the time at which the generation ended, or at which its fault began if it is known.
         ended_s: the time of the next committed step. None: there was none.
+        resume_step: the step from which training continued. None: it did not continue.
+        step_s: the usual duration of a step at that time; 0 if it is not known.
+        reason: why the ranks have left, if no fault has made them; for people.
+        sites: the machines that the evidence blames, or that were asked to leave.
+        left, came: the nodes that have lost their ranks, and those that have got their first ones.
+        evidence: the finding of a node test that explains a hang or a failed collective of unknown
+            origin, for people.
+        notes: what else the job has tried or decided, for people.
         is_repetition: `--verify-every` has ended the generation, to compute a step again.
+        is_new_start: the job has ended, and a later start has continued the training.
+        tests_links: the job has stopped to search for a slow link.
     """
 
     generation: int
@@ -95,11 +128,35 @@ class Standstill:
     began_s: float
     ended_s: float | None
     phases: Phases
-    is_repetition: bool = field(default=False, kw_only=True)
+    _: KW_ONLY
+    resume_step: int | None = None
+    step_s: float = 0.0
+    reason: str = ""
+    sites: tuple[Site, ...] = ()
+    left: tuple[str, ...] = ()
+    came: tuple[str, ...] = ()
+    evidence: str = ""
+    notes: tuple[str, ...] = ()
+    is_repetition: bool = False
+    is_new_start: bool = False
+    tests_links: bool = False
 
     @property
     def total_s(self) -> float | None:
         return _span(self.began_s, self.ended_s)
+
+    @property
+    def num_redone(self) -> int:
+        """The number of committed steps that were repeated."""
+        return 0 if self.resume_step is None else max(0, self.step - self.resume_step)
+
+    def lost_s(self, now_s: float) -> float:
+        """Return its duration and that of the repeated steps. It ends now at the latest."""
+        until_s = now_s if self.ended_s is None else self.ended_s
+        return until_s - self.began_s + self.num_redone * self.step_s
+
+
+_Stop = TypeVar("_Stop", bound=Standstill)
 
 
 @dataclass(frozen=True)
@@ -110,19 +167,14 @@ class Recovery(Standstill):
         causes: the root cause of each attempt. There are several if another fault occurred before
             the next step.
         collateral: faults that followed from the root causes.
-        resume_step: the step from which training continued. None: it did not continue.
         restart: an unmodified script was started again.
+        is_renewed: the rank of the first cause has continued in a new process.
     """
 
     causes: tuple[Fault, ...]
     collateral: tuple[Fault, ...]
-    resume_step: int | None
     restart: bool
-
-    @property
-    def num_redone(self) -> int:
-        """The number of committed steps that were repeated."""
-        return 0 if self.resume_step is None else max(0, self.step - self.resume_step)
+    is_renewed: bool = False
 
 
 @dataclass(frozen=True)
@@ -135,6 +187,7 @@ class SlowPeriod:
         step_s, expected_s: the time of a step at that moment, and that of the same work before.
         began_s, until_s: from when and until when it is counted.
         lost_s: the additional time of its steps.
+        sites: the machines of the ranks that were found to be slow meanwhile.
     """
 
     step: int
@@ -144,6 +197,7 @@ class SlowPeriod:
     began_s: float
     until_s: float
     lost_s: float = 0.0
+    sites: tuple[Site, ...] = ()
 
     def continued(self, until_s: float, lost_share: float) -> SlowPeriod:
         """Return this slowdown after it has cost this share of the time, up to a later moment."""
@@ -183,11 +237,13 @@ class Generation:
 
 @dataclass(frozen=True)
 class Summary:
-    """The numbers of a job.
+    """The numbers of a training. Its times are on the monotonic clock of `journal`.
 
     Attributes:
+        journal: the newest one.
         outcome: None: the job runs, or its agent was killed.
         root_cause, collateral: the faults that have ended the job, if it has failed.
+        failure: the recovery that the end of such a job has cut off, if it has trained before.
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
         services: the calls of `job.wait` on all ranks, by name.
@@ -201,8 +257,11 @@ class Summary:
         training_s: time from this call to the end of training, or until now.
         lost_s: the part of training_s that recoveries, scale-ups and slowdowns have taken.
         usual_step_s: duration of a usual step. None: the agent has not measured it yet.
-        began_s: the start of the agent, on its monotonic clock.
-        elapsed_s: time from the start of the agent to the end of training, or to the newest record.
+        machines: the state of each machine for people, such as "excluded" or "has ranks".
+        missing: a sentence for each journal that belongs to the training, and was not read.
+        is_silent: the job has no outcome, and no agent of it answers.
+        began_s: the start of the first agent.
+        elapsed_s: time from then to the end of training, or to the newest record.
     """
 
     journal: Journal
@@ -211,6 +270,7 @@ class Summary:
     reason: str = ""
     root_cause: Fault | None = None
     collateral: tuple[Fault, ...] = ()
+    failure: Recovery | None = None
     recoveries: tuple[Recovery, ...] = ()
     scale_ups: tuple[Standstill, ...] = ()
     num_steps: int = 0
@@ -235,6 +295,23 @@ class Summary:
     generations: tuple[Generation, ...] = ()
     began_s: float = 0.0
     elapsed_s: float = 0.0
+    pace: PaceCurve = field(default_factory=PaceCurve)
+    machines: dict[Site, str] = field(default_factory=dict)
+    missing: tuple[str, ...] = ()
+    num_damaged_lines: int = 0
+    is_silent: bool = False
+
+    @property
+    def until_s(self) -> float:
+        return self.began_s + self.elapsed_s
+
+    @property
+    def standstills(self) -> list[Standstill]:
+        return [*self.recoveries, *self.scale_ups, *filter(None, [self.failure])]
+
+    def unix_s(self, at_s: float) -> float:
+        """Convert a time of this summary to seconds since the epoch."""
+        return self.journal.header.unix_s(at_s)
 
     @property
     def lost_by_phase(self) -> dict[str, float]:
@@ -250,8 +327,7 @@ class Summary:
                 for name, span_s in known:
                     lost[name] += span_s
                 lost["other"] += max(0.0, stop.total_s - sum(span_s for _, span_s in known))
-        num_redone = sum(recovery.num_redone for recovery in self.recoveries)
-        lost["repeated steps"] = num_redone * (self.usual_step_s or 0.0)
+        lost["repeated steps"] = sum(stop.num_redone * stop.step_s for stop in self.standstills)
         lost["slow steps"] = sum(slowdown.lost_s for slowdown in self.slowdowns)
         lost["not ended"] = max(0.0, self.lost_s - sum(lost.values()))
         return lost
@@ -270,6 +346,8 @@ class _RecoveryFaults:
 
     faults: list[Fault] = field(default_factory=list)
     cause: Fault | None = None
+    plan: Plan | None = None  # under which the faults have happened
+    stacks: list[RankStack] = field(default_factory=list)
 
 
 @dataclass
@@ -291,6 +369,13 @@ class _Open:
     resume_step: int | None = None
     world_size: int | None = None
     is_repetition: bool = False
+    is_new_start: bool = False
+    tests_links: bool = False
+    reason: str = ""
+    due_s: float | None = None  # when the step was due that has not come
+    blamed: set[str] = field(default_factory=set)  # by the verdicts on nodes and slots
+    evidence: str = ""
+    notes: list[str] = field(default_factory=list)
 
     @property
     def has_faults(self) -> bool:
@@ -301,15 +386,18 @@ class Summarizer:
     """Reads the records one after another, and keeps the numbers so far."""
 
     def __init__(self) -> None:
-        self.last_s = 0.0  # the time of the newest record
+        self.last_s = -math.inf  # the time of the newest record
+        self.began_s: float | None = None  # of the first start, if `begin_start` was called
+        self.lease_s = 10.0  # see `Config`
         self.phase = ""
         self.plan: Plan | None = None
         self.killed: set[Worker] = set()
         self.managed = False
         self.generation = -1
         self.world_size = 0
-        self.generations: dict[int, Generation] = {}
-        self.meshes: dict[int, MeshUse] = {}
+        self.num_starts = 0  # before this one
+        self.generations: dict[tuple[int, int], Generation] = {}  # by start and number
+        self.meshes: dict[tuple[int, int], MeshUse] = {}
         self.first_step: tuple[float, int] | None = None  # of this generation: when, and which
         self.entered_s: float | None = None
         self.resumed_step = 0
@@ -322,7 +410,7 @@ class Summarizer:
         self.num_steps = 0
         self.step = 0  # lower than `num_steps` while steps are repeated
         self.usual_step_s: float | None = None
-        self.num_spare_deaths = 0
+        self.dead_spares: set[tuple[int, Worker]] = set()  # a new leader may hear of one again
         self.excluded: set[Slot] = set()
         self.drained_by: int | None = None
         self.persisted_step: int | None = None
@@ -336,11 +424,66 @@ class Summarizer:
         self.reason = ""
         self.finish_cause: Fault | None = None
         self.has_given_up = False  # the agent has ended the job, and no rank is the cause
+        self.cut_off: _Open | None = None  # by the end. A later leader or start continues it
+        self.finished_s: float | None = None  # of the last start, until this one has a plan
+        self.idle_s = 0.0  # between a start that has finished and the next one
+        self.last_step: int | None = None  # of the last start if it is certain, until a plan
+        self.stepped_s: float | None = None  # when the newest step was committed, if known
+        self.pace = PaceMarks()
+        self.sites: dict[str, Site] = {}  # by node
+        self.present: set[str] = set()
+        self.barred: set[Site] = set()
+        self.asked: dict[str, str] = {}  # why these nodes should leave
+        self.doubts_links = False  # the next pause searches for a slow link
+        self.gaps: list[tuple[str, float, str]] = []  # the words before and after a time
+
+    def begin_start(self, now_s: float) -> None:
+        """Go on with the first or the next start of the training, whose agent began now."""
+        if self.began_s is None:
+            self.began_s = now_s
+            return
+        self._end(self.last_s)
+        assert self.ended_s is not None
+        if self.outcome is Outcome.DONE:  # nobody has waited for this start
+            self.finished_s = self.ended_s
+        else:
+            stop = self._reopen() or self._begin(self.ended_s)
+            stop.is_new_start, stop.reason, stop.first_step = True, self._why_ended(), None
+            stop.step, stop.next_generation = max(stop.step, self.step), -1
+            stop.collecting_s, stop.started_s = max(now_s, self.last_s), None
+        self.last_step = self.num_steps if self.outcome in (Outcome.DONE, Outcome.DRAINED) else None
+        self.num_starts, self.generation, self.num_steps = self.num_starts + 1, -1, 0
+        self.persisted_step, self.doubted_step, self.skips = None, 0, []
+        self.killed, self.excluded, self.present, self.asked = set(), set(), set(), {}
+        self.phase = ""
+        self._forget_end()
+
+    def _why_ended(self) -> str:
+        if self.outcome is None:
+            return "the job was killed, or the journal of its last leader is missing"
+        if self.outcome in (Outcome.DRAINED, Outcome.SIGNALLED) and self.drained_by is not None:
+            return f"the job has stopped: {stop_reason(self.drained_by)}"
+        return f"the job has ended: {self.reason}"
+
+    def _reopen(self) -> _Open | None:
+        """Continue the standstill that the end has cut off, if there is one."""
+        self.open, self.cut_off = self.cut_off, None
+        for stops in self.recoveries, self.scale_ups:
+            if self.open is not None and stops and stops[-1].ended_s is None:
+                stops.pop()
+        return self.open
+
+    def _forget_end(self) -> None:
+        self.ended_s = self.outcome = self.finish_cause = self.drained_by = self.cut_off = None
+        self.reason, self.has_given_up = "", False
 
     def read(self, record: Record) -> None:
         """Take in the next record."""
         now_s = record.now_s
         event = record.event.event if isinstance(record.event, ev.Alike) else record.event
+        if isinstance(event, StepSeen):
+            self._see_step(event, now_s)
+            return
         was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value
@@ -348,7 +491,7 @@ class Summarizer:
             self._add_faults(record)
         has_left = was_running and self.phase != Phase.RUNNING.value
         if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
-            self._begin(now_s).step = event.step  # a pause needs no abort if all ranks have left
+            self._pause(record).step = event.step  # a pause needs no abort if all ranks have left
         if isinstance(event, ev.WorkerFailed) and event.error.first_result and self.open is None:
             repetition = self._begin(now_s)
             repetition.step, repetition.is_repetition = event.step, True
@@ -357,14 +500,16 @@ class Summarizer:
         if isinstance(event, ev.ServicesUsed):
             self._note_services(event)
         self._note(event, record)
+        self._note_nodes(event, record)
         self._count_steps(event, now_s)
         for effect in record.effects:
             self._apply(effect, record)
+            self._note_remedy(effect)
         self._advance(event, record)
         is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
         reads_again = isinstance(event, ev.WorkerFailed) and event.error.rereading is not None
         if is_left and not reads_again and self.open is None and self.ended_s is None:
-            self._begin(now_s)  # for others, that stand by
+            self._pause(record)  # for others, that stand by
 
     # ------------------------------------------------------------ faults
 
@@ -389,8 +534,79 @@ class Summarizer:
     def _begin(self, now_s: float) -> _Open:
         self._count_slowdown(now_s)
         known = self.step, self.generation, self.world_size, self.first_step
-        self.open = _Open(now_s, *known, [_RecoveryFaults()])
+        self.open = _Open(now_s, *known, [_RecoveryFaults(plan=self.plan)])
+        self.open.tests_links, self.doubts_links = self.doubts_links, False
+        if self.stepped_s is not None and self.usual_step_s:
+            self.open.due_s = self.stepped_s + self.usual_step_s
         return self.open
+
+    def _pause(self, record: Record) -> _Open:
+        """Begin a standstill without a fault."""
+        pause = self._begin(record.now_s)
+        aborts = (effect for effect in record.effects if isinstance(effect, ev.AbortGeneration))
+        pause.reason = next((abort.reason for abort in aborts), record.reason.partition("; ")[0])
+        return pause
+
+    # ------------------------------------------------------------ machines
+
+    def _note_nodes(self, event: ev.Message, record: Record) -> None:
+        """Note which nodes the job has, and the evidence against them."""
+        pauses = any(isinstance(effect, ev.PauseGeneration) for effect in record.effects)
+        match event:
+            case ev.NodeJoined():
+                self._join(event)
+            case ev.NodeLeft() if self.ended_s is None:
+                self.present.discard(event.node)
+            case ev.DrainRequested(node=node) | ev.ReleaseRequested(name=node) if node:
+                if pauses:
+                    self.asked[node] = record.reason.partition("; ")[0]
+            case ev.StacksRead() if self.open is not None:
+                self.open.attempts[-1].stacks += event.stacks
+            case ev.LinksDoubted():
+                self.doubts_links |= pauses
+            case ev.WorkerSlow() if self.lost_share or (pauses and self._is_slow(record.now_s)):
+                sites = self._sites_of([event.worker.node], *self.slowdowns[-1].sites)
+                self.slowdowns[-1] = replace(self.slowdowns[-1], sites=sites)
+
+    def _is_slow(self, now_s: float) -> bool:
+        return bool(self.slowdowns) and self.slowdowns[-1].until_s >= now_s
+
+    def _join(self, joined: ev.NodeJoined) -> None:
+        self.sites[joined.node] = Site(joined.node, joined.machine.name)
+        self.present.add(joined.node)
+        if not joined.workers:  # a new agent
+            self.asked.pop(joined.node, None)
+
+    def _sites_of(self, nodes: Iterable[str], *known: Site) -> tuple[Site, ...]:
+        return tuple(sorted({*known, *(self.sites.get(node, Site(node)) for node in nodes)}))
+
+    def _note_remedy(self, effect: ev.Effect) -> None:
+        """Note a verdict on a node, or something else that the job does in a standstill."""
+        stop = self.open or _Open(0.0, 0, 0, 0, None, [])  # without one, only the verdict counts
+        match effect:
+            case ev.JudgeNode(node, NodeStanding.READMITTED):
+                self.barred.difference_update(self._sites_of([node]))
+                stop.blamed.discard(node)
+            case ev.JudgeNode(node, standing):
+                if standing is NodeStanding.EXCLUDED:
+                    self.barred.update(self._sites_of([node]))
+                plans = filter(None, (attempt.plan for attempt in stop.attempts))
+                if any(node in plan.nodes for plan in plans):
+                    stop.blamed.add(node)
+                    stop.evidence = f"node {node} has held up the job: {effect.evidence}"
+            case ev.ExcludeSlot():
+                stop.blamed.add(effect.slot.node)
+                stop.notes.append(effect.text)
+            case ev.MoveRanks() | ev.NameLinks() | ev.SkipSteps():
+                stop.notes.append(effect.text)
+
+    def _machines(self) -> dict[Site, str]:
+        ranked = self.plan.nodes if self.plan is not None else ()
+        states = {
+            self.sites[node]: "has ranks" if node in ranked else "stands by"
+            for node in self.present
+        }
+        return states | dict.fromkeys(self.barred, "excluded")
 
     # ------------------------------------------------------------ progress
 
@@ -398,7 +614,7 @@ class Summarizer:
         """Note what an event says about the job, apart from its steps."""
         match event:
             case TookOver():
-                self._take_over(event.inputs, record.now_s)
+                self._take_over(event, record.now_s)
             case InBucket():
                 self.bucket_step = event.step
             # The agent first records the end of its workers, so the coordinator may have ended the
@@ -411,7 +627,8 @@ class Summarizer:
                 self.managed = True
             case ev.WorkerExited() if self.plan is not None and self.ended_s is None:
                 is_expected = event.worker in self.killed or event.status == NEEDS_RANK
-                self.num_spare_deaths += self.plan.rank_of(event.worker) is None and not is_expected
+                if self.plan.rank_of(event.worker) is None and not is_expected:
+                    self.dead_spares.add((self.num_starts, event.worker))
             case ev.PaceMeasured():
                 self.usual_step_s = event.usual_step_s
             case ev.PaceChanged() if self.open is None and self.ended_s is None:
@@ -450,20 +667,40 @@ class Summarizer:
             # Two reports may overtake each other.
             by_source[event.source] = max(use, by_source.get(event.source, use))
 
-    def _take_over(self, inputs: FailoverInputs, now_s: float) -> None:
-        """Begin with the state of a new leader. The journal of another node has what was before."""
-        is_first, self.usual_step_s = self.entered_s is None, inputs.usual_step_s
-        if inputs.published is not None:
-            self._enter(inputs.published.plan, now_s)
+    def _take_over(self, event: TookOver, now_s: float) -> None:
+        """Go on with the state of a new leader. The journal of another node has what was before."""
+        inputs, is_first = event.inputs, self.entered_s is None
+        self.usual_step_s = inputs.usual_step_s or self.usual_step_s
+        self._count_slowdown(now_s)  # the new leader does not know of it
+        if self.ended_s is not None and inputs.ended is None:  # only the last leader has ended
+            self._reopen()
+            self._forget_end()
+        plan = inputs.published.plan if inputs.published else None
+        if self.generation < (plan.generation if plan else 0):
+            who = f"node {event.predecessor}" if event.predecessor else "the node"
+            lost = ". So incidents before this time may be missing, or wrong"
+            self.gaps.append((f"the journal of {who} that led until ", now_s, lost))
+        if plan is not None and (is_first or self.generation < plan.generation):
+            self._enter(plan, now_s)
+        self.present = set()
         archive = inputs.published.archive if inputs.published else None
         known = filter(None, [*inputs.announced, archive.update if archive else None])
         for update in sorted(known, key=lambda update: update.revision):
             self.updates[update.token] = update
         for joined in inputs.inventories:
+            self._join(joined)
             self.managed |= joined.managed
             self._reach(max((report.step for report in joined.workers), default=0))
         if is_first:  # the earlier steps are not within the time of this journal
             self.resumed_step = self.step
+
+    def _see_step(self, seen: StepSeen, now_s: float) -> None:
+        if self.open is None and self.ended_s is None and seen.generation == self.generation:
+            self.last_s = max(self.last_s, now_s)
+            if self.first_step is not None:
+                self.stepped_s = max(now_s - seen.age_s, self.first_step[0])
+                self.pace.reach(self.stepped_s, seen.step)
+            self._reach(seen.step)
 
     def _reach(self, step: int) -> None:
         self.step, self.num_steps = max(self.step, step), max(self.num_steps, step)
@@ -488,12 +725,14 @@ class Summarizer:
             self.persisted_step = max(on_disk, self.persisted_step or 0)
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
             self.first_step = self.first_step or (now_s, event.step)
+            self.pace.reach(now_s, event.step)
         if isinstance(event, ev.WorkerExited) and not self.managed:
             self._reach(event.optimizer_steps or 0)
 
     def _apply(self, effect: ev.Effect, record: Record) -> None:
         match effect:
             case ev.PublishPlan():
+                self._note_first_plan(effect.plan, record.now_s)
                 self._enter(effect.plan, record.now_s)
             case ev.AnnouncePlan() if self.entered_s is None:
                 self._launch(effect.plan, record.now_s)
@@ -525,7 +764,23 @@ class Summarizer:
         if new := tuple(its for its in steps if not has_steps(known, (its,))):
             self.skips.append(ev.SkipSteps(new, reason))
 
+    def _note_first_plan(self, plan: Plan, now_s: float) -> None:
+        """Note what lies between the last start and this one."""
+        known_step = 0 if self.entered_s is None else self.last_step
+        if known_step is not None and plan.resume_point.step > known_step and not plan.generation:
+            who = f"the journal of the start that made step {plan.resume_point.step}, before "
+            self.gaps.append((who, now_s, ". Give all starts of a training the same --log-dir"))
+        if self.finished_s is not None:
+            self.idle_s += now_s - self.finished_s
+        self.last_step = self.finished_s = None
+
     def _enter(self, plan: Plan, now_s: float) -> None:
+        if self.open is not None and self.stepped_s is None:
+            known = (fault.began_s for fault in self.open.attempts[0].faults)
+            left_s = min([self.open.first_seen_s, *filter(None, known)])
+            self.pace.reach(left_s, self.open.step)
+        self.pace.resume(now_s, plan.resume_point.step)
+        self.stepped_s = None
         self._note_generation(plan, now_s)
         point = plan.resume_point
         reason = "an earlier leader has decided this" if plan.generation else "see its options"
@@ -535,7 +790,7 @@ class Summarizer:
             self.doubted_step = max(self.doubted_step, self.persisted_step or 0, spike.step)
             self.persisted_step = point.step if point.kind is ResumeKind.DISK else None
         if plan.mesh and is_chosen(plan):
-            self.meshes[self.generation] = MeshUse(
+            self.meshes[self.num_starts, self.generation] = MeshUse(
                 self.generation, plan.mesh, show(plan), len(plan.idle)
             )
         self.first_step, self.step = None, plan.resume_point.step
@@ -550,7 +805,7 @@ class Summarizer:
             self.open.resume_step = plan.resume_point.step
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
-            self.open.attempts.append(_RecoveryFaults())
+            self.open.attempts.append(_RecoveryFaults(plan=plan))
 
     def _launch(self, plan: Plan, now_s: float) -> None:
         """Note the start of the workers before any train function was called."""
@@ -558,6 +813,7 @@ class Summarizer:
             if self.open is not None:
                 self.open.started_s = now_s
                 self.open.world_size = plan.world_size
+                self.open.attempts.append(_RecoveryFaults(plan=plan))
                 self._close(now_s, restart=True)
             self.num_steps = self.step = 0
         self._note_generation(plan, now_s)
@@ -565,7 +821,7 @@ class Summarizer:
     def _note_generation(self, plan: Plan, now_s: float) -> None:
         self.plan, self.generation, self.world_size = plan, plan.generation, plan.world_size
         entered = Generation(self.generation, self.world_size, now_s, plan.num_nodes)
-        self.generations.setdefault(self.generation, entered)
+        self.generations.setdefault((self.num_starts, self.generation), entered)
 
     def _advance(self, event: ev.Message, record: Record) -> None:
         """Note the next phase of the recovery, or its end."""
@@ -595,31 +851,57 @@ class Summarizer:
         if self.ended_s is None:
             self.ended_s = now_s
             self._count_slowdown(now_s)
+            self.cut_off = self.open
             if self.open is not None:
                 self._close(None)
             else:
+                self.pace.reach(now_s, self.step)
                 self._use(self.generation, self.first_step, now_s, self.step)
 
     def _use(
         self, generation: int, first: tuple[float, int] | None, left_s: float, step: int
     ) -> None:
         """Note how many steps a mesh has made, and their duration, when its generation ends."""
-        if first is not None and generation in self.meshes:
-            self.meshes[generation] = replace(
-                self.meshes[generation], num_steps=step - first[1], seconds=left_s - first[0]
+        if first is not None and (key := (self.num_starts, generation)) in self.meshes:
+            self.meshes[key] = replace(
+                self.meshes[key], num_steps=step - first[1], seconds=left_s - first[0]
             )
 
     def _close(self, ended_s: float | None, restart: bool = False) -> None:
-        assert self.open is not None
-        began_s = self.open.first_seen_s
-        if self.open.has_faults:
-            self.recoveries.append(_recovery(self.open, ended_s, restart))
-            began_s = self.recoveries[-1].began_s
-        elif self.open.world_size is not None:  # else the job was over
-            standstill = _standstill(self.open, None, ended_s)
-            self.scale_ups.append(replace(standstill, is_repetition=self.open.is_repetition))
-        self._use(self.open.generation, self.open.first_step, began_s, self.open.step)
+        opened = self.open
+        assert opened is not None
+        began_s = opened.first_seen_s
+        if opened.has_faults:
+            recovery = _recovery(opened, ended_s, restart, self.lease_s)
+            self.recoveries.append(self._with_nodes(recovery, opened))
+            began_s = recovery.began_s
+        elif opened.world_size is not None or opened.is_new_start:  # else the job was over
+            self.scale_ups.append(self._with_nodes(_standstill(opened, None, ended_s), opened))
+        self._use(opened.generation, opened.first_step, began_s, opened.step)
         self.open = None
+
+    def _with_nodes(self, stop: _Stop, opened: _Open) -> _Stop:
+        """Return a standstill with the nodes that it is about, and with the time of a step."""
+        plans = opened.attempts[0].plan, opened.attempts[-1].plan
+        before, after = (set(plan.nodes if plan else ()) for plan in plans)
+        left, came = (set(), set()) if opened.is_new_start else (before - after, after - before)
+        faulty = next((attempt for attempt in opened.attempts if attempt.faults), None)
+        origin = _nodes_to_blame(faulty) if faulty else set()
+        kind = stop.causes[0].kind if isinstance(stop, Recovery) else None
+        is_unexplained = not origin and kind in (FaultKind.HUNG, FaultKind.COLLECTIVE)
+        nodes = opened.blamed | origin
+        nodes |= {fault.worker.node for fault in _faults_of(opened, FaultKind.NODE_LOST)}
+        sites = self._sites_of(nodes if opened.has_faults else nodes | left)
+        asked = (why for site in sites for name in site if (why := self.asked.get(name)))
+        return replace(
+            stop,
+            step_s=self.usual_step_s or 0.0,
+            reason=next(asked, opened.reason),
+            evidence=opened.evidence if is_unexplained else "",
+            sites=sites,
+            left=tuple(sorted(left)),
+            came=tuple(sorted(came)),
+        )
 
     # ------------------------------------------------------------ the numbers
 
@@ -639,20 +921,18 @@ class Summarizer:
             reader._close(None)
         recoveries = list(reader.recoveries)
         training_s = startup_s = None
-        began_s, ended_s = journal.header.now_s, reader.ended_s
+        began_s = journal.header.now_s if self.began_s is None else self.began_s
+        ended_s = reader.ended_s
         if ended_s is None:
-            ended_s = max(began_s, reader.last_s, now_s or 0.0)
+            ended_s = max(began_s, reader.last_s, began_s if now_s is None else now_s)
         if reader.entered_s is not None:
             startup_s = reader.entered_s - began_s
-            training_s = ended_s - reader.entered_s
+            training_s = ended_s - reader.entered_s - reader.idle_s
         reader._count_slowdown(ended_s)
         lost_s = sum(slowdown.lost_s for slowdown in reader.slowdowns)
-        for stop in (*recoveries, *reader.scale_ups):
-            until_s = stop.ended_s if stop.ended_s is not None else ended_s
-            lost_s += until_s - stop.began_s
-        num_redone = sum(recovery.num_redone for recovery in recoveries)
-        lost_s += num_redone * (reader.usual_step_s or 0.0)
+        lost_s += sum(stop.lost_s(ended_s) for stop in (*recoveries, *reader.scale_ups))
         cause, collateral = _end_cause(reader, recoveries)
+        has_failed = len(recoveries) < len(reader.recoveries) and training_s is not None
         return Summary(
             journal=journal,
             phase=reader.phase,
@@ -660,6 +940,7 @@ class Summarizer:
             reason=reader.reason,
             root_cause=cause,
             collateral=collateral,
+            failure=reader.recoveries[-1] if has_failed and reader.num_steps else None,
             recoveries=tuple(recoveries),
             scale_ups=tuple(reader.scale_ups),
             num_steps=reader.num_steps,
@@ -667,7 +948,7 @@ class Summarizer:
             num_generations=len(reader.generations),
             world_size=reader.world_size,
             meshes=tuple(use for _, use in sorted(reader.meshes.items())),
-            num_spare_deaths=reader.num_spare_deaths,
+            num_spare_deaths=len(reader.dead_spares),
             num_excluded=len(reader.excluded),
             drained_by=reader.drained_by,
             persisted_step=reader.persisted_step,
@@ -687,18 +968,66 @@ class Summarizer:
             generations=tuple(reader.generations.values()),
             began_s=began_s,
             elapsed_s=ended_s - began_s,
+            pace=reader.pace.curve(ended_s if self.open or self.cut_off else None),
+            machines=reader._machines(),
+            missing=tuple(
+                f"{before}{time_of_day(journal.header.unix_s(at_s))}{after}"
+                for before, at_s, after in reader.gaps
+            ),
+            num_damaged_lines=len(journal.damaged_lines),
         )
 
 
 def summarize(journal: Journal, now_s: float | None = None) -> Summary:
     """Return the whole journal in numbers. now_s: see `Summarizer.summary`."""
     reader = Summarizer()
+    reader.lease_s = journal.header.config.lease_s
     for record in journal.records:
         reader.read(record)
     return reader.summary(journal, now_s)
 
 
-def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
+def time_of_day(unix_s: float) -> str:
+    """Return the local time, as in "2026-03-14 02:17:09"."""
+    try:
+        return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s))
+    except (OverflowError, OSError, ValueError):  # the journal is damaged
+        return "an unknown time"
+
+
+def _faults_of(opened: _Open, kind: FaultKind) -> list[Fault]:
+    return [fault for attempt in opened.attempts for fault in attempt.faults if fault.kind is kind]
+
+
+def _nodes_to_blame(attempt: _RecoveryFaults) -> set[str]:
+    """Return the nodes on which the root cause of an attempt has begun.
+
+    The first rank that reports a failed collective, a wait or a wrong number need not be to blame.
+    A fault of all nodes says nothing about one of them. The result is then empty.
+    """
+    cause, plan = attempt.cause or root_cause(attempt.faults), attempt.plan
+    if cause is None or plan is None:
+        return set()
+    if plan.num_nodes == 1:
+        return set(plan.nodes)
+    nodes = {node for node, _ in plan.by_node(_ranks_to_blame(cause, attempt))}
+    return nodes if len(nodes) < plan.num_nodes else set()
+
+
+def _ranks_to_blame(cause: Fault, attempt: _RecoveryFaults) -> int:
+    if cause.error is not None and cause.error.mismatch is not None:
+        return from_ranks(cause.error.mismatch.wrong_ranks)
+    if isinstance(cause.anomaly, WrongStep):
+        return from_spans(cause.anomaly.ranks)
+    if cause.kind is FaultKind.HUNG:
+        return from_ranks(hangs.began(attempt.stacks))
+    if cause.kind in (FaultKind.ANOMALY, FaultKind.COLLECTIVE, FaultKind.VICTIM):
+        return 0
+    alike = (fault.rank for fault in attempt.faults if fault.kind is cause.kind)
+    return from_ranks(rank for rank in alike if rank is not None)
+
+
+def _recovery(opened: _Open, ended_s: float | None, restart: bool, lease_s: float) -> Recovery:
     """Return the numbers of a recovery."""
     causes, collateral = [], []
     for attempt in opened.attempts:
@@ -709,12 +1038,24 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool) -> Recovery:
         assert cause is not None
         causes.append(cause)
         collateral += [fault for fault in attempt.faults if not _is_part_of(fault, cause)]
+    first, plan = causes[0], opened.attempts[-1].plan
+    began_s = first.began_s
+    if began_s is None and opened.due_s is not None and first.kind is FaultKind.COLLECTIVE:
+        began_s = opened.due_s
+    elif began_s is None and opened.due_s is not None and first.kind is FaultKind.NODE_LOST:
+        # A loss is noticed within a lease and a failover. The time before was work between steps.
+        began_s = max(opened.due_s, opened.first_seen_s - 2 * lease_s)
+    is_there = plan is not None and first.worker.node in plan.nodes
+    is_whole = opened.world_size == opened.old_world_size
     return Recovery(
-        **vars(_standstill(opened, causes[0].began_s, ended_s)),
+        **vars(_standstill(opened, began_s, ended_s)),
         causes=tuple(causes),
         collateral=tuple(collateral),
-        resume_step=opened.resume_step,
         restart=restart,
+        is_renewed=is_there
+        and is_whole
+        and plan is not None
+        and plan.rank_of(first.worker) is None,
     )
 
 
@@ -741,6 +1082,11 @@ def _standstill(opened: _Open, fault_s: float | None, ended_s: float | None) -> 
         began_s=began_s,
         ended_s=ended_s,
         phases=Phases(detect_s, *_spans(opened, ended_s)),
+        resume_step=opened.resume_step,
+        notes=tuple(dict.fromkeys(opened.notes)),
+        is_repetition=opened.is_repetition and not opened.has_faults,
+        is_new_start=opened.is_new_start,
+        tests_links=opened.tests_links,
     )
 
 

@@ -24,11 +24,23 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.wire import checkpoint_name
 from resilient.stderr import printable
-from resilient_run.report.summary import MeshUse, Recovery, SlowPeriod, Standstill, Summary
+from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
+from resilient_run.report.summary import (
+    MeshUse,
+    Recovery,
+    SlowPeriod,
+    Standstill,
+    Summary,
+    time_of_day,
+)
 
 MAX_DETAIL_LINES = 100
 MAX_HEALTH_LINES = 20
 MAX_MESSAGE_CHARS = 400
+MAX_NAMED = 3
+"""A cell of a table names so many nodes or incidents, and counts the others."""
+MAX_INCIDENT_LINES = 12
+PACE_COLUMNS, PACE_ROWS, MIN_PACE_S = 72, 4, 60.0
 MIN_STEPS = 10
 """The duration of a step on a mesh is shown only if the mesh has made so many steps."""
 
@@ -99,14 +111,13 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines = []
     if not has_failed or summary.training_s is not None:
         lines.append(_head(summary))
-    if summary.collateral and summary.training_s is not None:
+    if summary.collateral and summary.training_s is not None and summary.failure is None:
         lines.append(f"  other failures at the end: {_folded(summary.collateral)}")
-    for number, recovery in enumerate(summary.recoveries, start=1):
-        lines += _recovery_lines(number, recovery)
-    changes = [its for its in summary.scale_ups if not its.is_repetition]
-    for number, scale_up in enumerate(changes, start=1):
-        lines += _scale_up_lines(number, scale_up)
-    lines += _slowdown_lines(summary.slowdowns)
+    lines += [f"missing: {text}" for text in summary.missing]
+    incidents = incidents_of(summary)
+    lines += _incident_lines(summary, incidents)
+    lines += _machine_lines(machines_of(summary, incidents))
+    lines += _pace_lines(summary, incidents)
     if times_s := [its.total_s or 0.0 for its in summary.scale_ups if its.is_repetition]:
         lines.append(
             f"steps computed twice to verify them: {len(times_s)}, in {duration(sum(times_s))}"
@@ -119,7 +130,9 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     ]
     lines += map(update_text, summary.updates)
     lines += [skip.text for skip in summary.skips]
-    lines += [f"health: {line}" for line in summary.health[:MAX_HEALTH_LINES]]
+    if older := summary.health[:-MAX_HEALTH_LINES]:
+        lines.append(f"health: {counted(len(older), 'older line')}, which --json shows")
+    lines += [f"health: {line}" for line in summary.health[-MAX_HEALTH_LINES:]]
     lines += _tail(summary, checkpoint_dir)
     if has_failed:
         lines += _failure_lines(summary, with_traceback)
@@ -335,7 +348,9 @@ def _harm(fault: Fault) -> Harm:
 
 def _head(summary: Summary) -> str:
     reason = summary.reason
-    if summary.outcome is None:
+    if summary.is_silent:
+        state = "not finished"
+    elif summary.outcome is None:
         state = _STATES.get(summary.phase, f"running ({summary.phase})")
     else:
         state = _ENDS.get(summary.outcome, "failed")
@@ -364,52 +379,160 @@ def _head(summary: Summary) -> str:
     return line
 
 
-def _recovery_lines(number: int, recovery: Recovery) -> list[str]:
-    first, *others = recovery.causes
-    word = "restart" if recovery.restart else "recovery"
-    where = "" if recovery.restart else f", at step {recovery.step}"  # a restart knows no step
-    lines = [f"{word} {number}: {fault_text(first)}{where}: {duration(recovery.total_s)}"]
-    others = [fault for fault in others if not (fault.is_outage and first.is_outage)]
-    lines += [f"  before the next step: {fault_text(fault)}" for fault in others]
-    if num_failures := sum(fault.is_outage for fault in recovery.causes):
-        lines.append(f"  an outage has made {counted(num_failures, 'attempt')} fail")
-    if not recovery.restart:
-        lines.append(_phases_line(recovery.phases.items()))
-    notes = [skipped_text(fault) for fault in recovery.causes if fault.skips_code]
-    if recovery.num_redone:
-        steps = counted(recovery.num_redone, "step")
-        notes.append(f"{steps} repeated, from step {recovery.resume_step} on")
-    if recovery.world_size is not None and recovery.world_size < recovery.old_world_size:
-        ranks = counted(recovery.world_size, "rank")
-        notes.append(f"the job continued with {ranks}")
-    if recovery.collateral:
-        notes.append(f"also affected: {_folded(recovery.collateral)}")
-    if notes:
-        lines.append(f"  {'; '.join(notes)}")
+# ---------------------------------------------------------------- incidents
+
+
+def _incident_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str]:
+    """Return the table of incidents. The remedy and the details stand below each row."""
+    rows = [("incident", "time", "step", "machine", "cost", "cause")]
+    for number, incident in enumerate(incidents, start=1):
+        when, step = time_of_day(summary.unix_s(incident.began_s)), step_of(incident)
+        cells = machine_text(incident), duration(incident.cost_s), cause_text(incident)
+        rows.append((str(number), when, "-" if step is None else str(step), *cells))
+    head, *aligned = table(rows)
+    lines = [head] if incidents else []
+    for row, incident in zip(aligned, incidents, strict=True):
+        below = [f"remedy: {remedy_text(incident, summary)}", *details(incident)]
+        timed = (stop for stop in incident.standstills[-MAX_NAMED:] if not _is_restart(stop))
+        below += [_phases_line(stop) for stop in timed if stop is not summary.failure]
+        lines += [row, *(f"    {line}" for line in below)]
     return lines
 
 
-def _scale_up_lines(number: int, scale_up: Standstill) -> list[str]:
-    assert scale_up.world_size is not None
-    sizes = f"{scale_up.old_world_size} to {scale_up.world_size} ranks"
-    word = "scale-up" if scale_up.world_size > scale_up.old_world_size else "change"
+def _is_restart(stop: Standstill) -> bool:
+    return isinstance(stop, Recovery) and stop.restart
+
+
+def step_of(incident: Incident) -> int | None:
+    """Return the step of an incident. The restart of an unmodified script knows none."""
+    return None if any(map(_is_restart, incident.standstills)) else incident.step
+
+
+def machine_text(incident: Incident) -> str:
+    """Return the machines of an incident, or "not known". A change of the whole job has "-"."""
+    has_origin = bool(incident.causes) or incident.began_slowly
+    return _some([str(site) for site in incident.sites]) or ("not known" if has_origin else "-")
+
+
+def cause_text(incident: Incident) -> str:
+    """Return in one line why an incident has happened."""
+    if incident.slowdown is not None and incident.began_slowly:
+        why = fault_text(incident.causes[0]) if incident.causes else "the job was slow"
+        return f"{why}: {_slowdown_text(incident.slowdown)}"
+    first = incident.standstills[0]
+    if not incident.causes:
+        return f"{_some(first.came)} joined" if first.came and not first.left else first.reason
+    cause = incident.causes[0]
+    if cause.is_outage and cause.error is not None and cause.error.outage:
+        return f"{fault_text(cause)} ({cause.error.outage})"
+    return first.evidence or fault_text(cause)
+
+
+def _slowdown_text(slowdown: SlowPeriod) -> str:
+    times = f"{duration(slowdown.step_s)} instead of {duration(slowdown.expected_s)}"
+    return f"a step took {times} ({slowdown.cause})"
+
+
+def remedy_text(incident: Incident, summary: Summary) -> str:
+    """Return in one line what the job has done about an incident."""
+    stops = incident.standstills
+    if not stops:
+        return "none, the job trained on"
+    if not incident.has_ended and (summary.outcome is not None or stops[-1].world_size is None):
+        return "none, the job has ended" if summary.outcome else "none so far; not ended"
+    words = [", then ".join(dict.fromkeys(map(_change_text, stops)))]
+    redone = [stop for stop in stops if stop.num_redone and not _is_restart(stop)]
+    if redone:
+        steps = counted(sum(stop.num_redone for stop in redone), "step")
+        words.append(f"{steps} repeated, from step {redone[0].resume_step} on")
+    size = stops[-1].world_size
+    if size is not None and size != stops[0].old_world_size:
+        words.append(f"the job continued with {counted(size, 'rank')}")
+    return "; ".join(words) + "; not ended" * (not incident.has_ended)
+
+
+def _change_text(stop: Standstill) -> str:
+    if stop.is_new_start or _is_restart(stop):
+        return f"the {'job' if stop.is_new_start else 'script'} was started again"
+    if stop.left and stop.came:
+        return f"{_some(stop.came)} took over from {_some(stop.left)}"
+    if stop.left or stop.came:
+        return f"{_some(stop.left or stop.came)} {'gave up' if stop.left else 'got'} ranks"
+    if isinstance(stop, Recovery) and stop.is_renewed:
+        return f"rank {stop.causes[0].rank} got a new process"
+    return "the ranks began a new generation"
+
+
+def details(incident: Incident) -> list[str]:
+    """Return the further faults of an incident, and what the job has tried, as lines."""
+    causes = incident.causes
+    is_outage = bool(causes) and causes[0].is_outage
+    others = (fault for fault in causes[1:] if not (is_outage and fault.is_outage))
+    is_explained = bool(causes) and bool(incident.standstills[0].evidence)
+    lines = [f"the first sign: {fault_text(causes[0])}"] if is_explained else []
+    lines += [f"then: {fault_text(fault)}" for fault in others]
+    if num_failures := sum(fault.is_outage for fault in causes):
+        lines.append(f"an outage has made {counted(num_failures, 'attempt')} fail")
+    lines += [skipped_text(fault) for fault in causes if fault.skips_code]
+    lines += [line for stop in incident.standstills for line in _notes(stop)]
+    if incident.slowdown is not None and not incident.began_slowly:
+        lines.append(f"then: {_slowdown_text(incident.slowdown)}")
+    lines = list(dict.fromkeys(lines))
+    if len(lines) > MAX_INCIDENT_LINES:
+        lines[MAX_INCIDENT_LINES - 1 :] = [f"and {len(lines) - MAX_INCIDENT_LINES + 1} more lines"]
+    return lines
+
+
+def _notes(stop: Standstill) -> list[str]:
+    lines = list(stop.notes)
+    if isinstance(stop, Recovery) and stop.is_new_start:
+        lines.append(stop.reason)
+    if isinstance(stop, Recovery) and stop.collateral:
+        lines.append(f"also affected: {_folded(stop.collateral)}")
+    return lines
+
+
+def _machine_lines(machines: Sequence[MachineHistory]) -> list[str]:
+    rows = [("machine", "state", "cost", "incidents")]
+    for machine in machines:
+        newest = [str(number) for number in reversed(machine.numbers)]
+        rows.append((str(machine.site), machine.state, duration(machine.cost_s), _some(newest)))
+    return table(rows) if machines else []
+
+
+def _pace_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str]:
+    """Return a picture of the pace, with a mark below the beginning of each incident."""
+    paces, marks = summary.pace.steps_per_s(PACE_COLUMNS), summary.pace.marks
+    if not any(paces) or (whole_s := marks[-1][0] - marks[0][0]) < MIN_PACE_S:
+        return []
+    heights = [round(2 * PACE_ROWS * pace / max(paces)) for pace in paces]  # in halves of a row
+    rows = [
+        "".join(" .#"[min(max(height - 2 * row, 0), 2)] for height in heights)
+        for row in reversed(range(PACE_ROWS))
+    ]
+    places = {int(PACE_COLUMNS * (one.began_s - marks[0][0]) / whole_s) for one in incidents}
+    axis = "".join("^" if column in places else "-" for column in range(PACE_COLUMNS))
+    first, last = (time_of_day(summary.unix_s(at_s)) for at_s, _ in (marks[0], marks[-1]))
     return [
-        f"{word} {number}: from {sizes}, at step {scale_up.step}: {duration(scale_up.total_s)}",
-        _phases_line(scale_up.phases.items()[1:]),
+        f"pace, from 0 to {60 * max(paces):.3g} steps a minute (^: an incident begins):",
+        *(f"  |{row}".rstrip() for row in rows),
+        f"  +{axis}",
+        f"   {first}{last.rjust(PACE_COLUMNS - len(first))}",
     ]
 
 
-def _slowdown_lines(slowdowns: Sequence[SlowPeriod]) -> list[str]:
-    texts = map(slowdown_text, slowdowns)
-    return [f"slowdown {number}: {text}" for number, text in enumerate(texts, start=1)]
+def table(rows: Sequence[Sequence[str]]) -> list[str]:
+    """Return a line for each row, with aligned columns."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
-def slowdown_text(slowdown: SlowPeriod) -> str:
-    """Return how slow the steps were, why, and what this has cost."""
-    return (
-        f"at step {slowdown.step}, a step took {duration(slowdown.step_s)} instead of "
-        f"{duration(slowdown.expected_s)} ({slowdown.cause}): {duration(slowdown.lost_s)} lost"
-    )
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more
+
+
+# ---------------------------------------------------------------- parts of lines
 
 
 def duration(span_s: float | None) -> str:
@@ -419,12 +542,13 @@ def duration(span_s: float | None) -> str:
     return f"{span_s * 1000:.0f} ms" if span_s < 0.9995 else f"{span_s:.2f} s"
 
 
-def _phases_line(phases: Sequence[tuple[str, float | None]]) -> str:
+def _phases_line(stop: Standstill) -> str:
+    phases = stop.phases.items()[0 if isinstance(stop, Recovery) else 1 :]
     words = [
         f"{name} {'unknown' if span_s is None else f'{span_s * 1000:.0f}'}"
         for name, span_s in phases
     ]
-    return f"  phases in ms: {', '.join(words)}"
+    return f"phases in ms: {', '.join(words)}"
 
 
 def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
@@ -457,11 +581,11 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         )
     if summary.num_spare_deaths:
         lines.append(f"spares that died: {summary.num_spare_deaths}")
-    if summary.journal.damaged_lines:
-        lines.append(f"damaged lines in the journal: {len(summary.journal.damaged_lines)}")
+    if summary.num_damaged_lines:
+        lines.append(f"damaged lines in the journal: {summary.num_damaged_lines}")
     ratio = summary.effective_ratio
     if ratio is not None:
-        is_repeated = any(recovery.num_redone for recovery in summary.recoveries)
+        is_repeated = any(stop.num_redone for stop in summary.standstills)
         lost = duration(summary.lost_s) + ", with the repeated steps" * is_repeated
         lines.append(f"time lost {lost}; effective training time ratio {ratio:.3f}")
     return lines

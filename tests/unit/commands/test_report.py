@@ -22,6 +22,7 @@ from resilient_run.commands import report
 from resilient_run.commands.tools import main
 from resilient_run.report.journal import find_journal
 from tests.support import commands
+from tests.support.incidents import incident_rows
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.unit.report.journals import HEADER, Job, code_without_a_reader, line
 
@@ -56,7 +57,9 @@ def run_dir(tmp_path: Path) -> Path:
 def test_report(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", str(run_dir.parent)]) == 0
     out = capsys.readouterr().out
-    assert "recovery 1: rank 2 died (SIGKILL), at step 40: 500 ms" in out
+    assert [row[:4] for row in incident_rows(out)] == [
+        ("40", "a", "500 ms", "rank 2 died (SIGKILL)")
+    ]
     assert out.endswith(f"\njournal: {run_dir / 'journal.jsonl'}\n"), "the one it chose"
     assert main(["report", str(run_dir / "journal.jsonl")]) == 0
     assert "journal:" not in capsys.readouterr().out, "it was named"
@@ -76,7 +79,9 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 def test_report_as_json(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["report", "--json", str(run_dir)]) == 0
     value = json.loads(capsys.readouterr().out)
-    (recovery,) = value["recoveries"]
+    (incident,) = value["incidents"]
+    assert (incident["machine"], incident["unix_s"]) == ("a", pytest.approx(3.9))
+    (recovery,) = incident["standstills"]
     assert recovery["causes"][0]["rank"] == 2
     assert recovery["phases_s"]["detect"] == pytest.approx(0.1)
     assert value["num_steps"] == 41
@@ -95,7 +100,7 @@ def test_status_of_a_job_whose_agent_is_gone(
 ) -> None:
     assert main(["status", str(run_dir)]) == 0
     out = capsys.readouterr().out
-    assert out.startswith("no agent answers: the job was killed\nrunning: 41 steps")
+    assert out.startswith("not finished: 41 steps") and "\nmissing: everything after " in out
 
 
 @pytest.mark.parametrize("command", ["status", "report"])
@@ -182,7 +187,7 @@ def test_status_asks_the_agent(run_dir: Path, capsys: pytest.CaptureFixture[str]
         "  rank 1: 56 steps, pid 8, training, last step 8 s ago\n"
     )
     assert "\nrunning: 57 steps in 8.0 s, " in out, "the journal ends after 41 steps"
-    assert "recovery 1" in out
+    assert incident_rows(out) and "missing" not in out
 
 
 def test_status_names_the_wait(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -209,7 +214,7 @@ def test_status_of_an_agent_that_answers_nonsense(
         monkeypatch.setattr(report, "STATUS_TIMEOUT_S", 0.5)
     with agent(run_dir, answer, pause_s):
         assert main(["status", str(run_dir)]) == 0
-    assert capsys.readouterr().out.startswith("no agent answers")
+    assert capsys.readouterr().out.startswith("not finished")
 
 
 def test_no_command_is_usage(capsys: pytest.CaptureFixture[str]) -> None:

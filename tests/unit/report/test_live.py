@@ -14,7 +14,7 @@ from resilient_run.commands.tools import main
 from resilient_run.report import metrics
 from resilient_run.report.journal import read_journal
 from resilient_run.report.live import Follower, page_data
-from resilient_run.report.metrics import Curve, curve_of
+from resilient_run.report.metrics import Curve
 from resilient_run.report.summary import summarize
 from tests.unit.report.journals import Job
 
@@ -47,7 +47,7 @@ def test_a_growing_journal_is_read_piece_by_piece(job: Job, tmp_path: Path) -> N
         summary = follower.read(now_s=0.0)
     expected = summarize(read_journal(str(job.path)))
     assert len(expected.recoveries) == 2 and expected.recoveries[1].ended_s is None
-    assert page_data(summary, follower.curve) == page_data(expected, follower.curve)
+    assert page_data(summary) == page_data(expected)
     assert follower.curve.points() == [(step, step / 2) for step in range(len(sizes))]
 
 
@@ -92,5 +92,7 @@ def test_a_text_of_the_job_cannot_become_a_part_of_the_page(job: Job, tmp_path: 
         "innerHTML|insertAdjacentHTML|document.write|https?://(?!www.w3.org)", text
     )
     (inside,) = re.findall('id="data">(.*?)</script>', text)
-    data = page_data(summarize(read_journal(str(job.path))), curve_of(str(tmp_path), "loss"))
-    assert json.loads(inside) == {"past": data} and hostile in json.dumps(data)
+    data = page_data(summarize(read_journal(str(job.path))))
+    assert json.loads(inside)["past"]["incidents"] == data["incidents"] and hostile in json.dumps(
+        data
+    )

@@ -20,6 +20,7 @@ from resilient.protocol.model import (
 from resilient_run.report.journal import Journal, read_journal
 from resilient_run.report.summary import Summary, summarize
 from resilient_run.report.text import summary_text
+from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
 
 
@@ -49,8 +50,9 @@ def test_slow_steps_are_lost_time_but_no_second_counts_twice(job: Job) -> None:
     summary = summary_of(job)
     assert summary.lost_by_phase["slow steps"] == pytest.approx(15 + 5 + 15)
     assert summary.lost_s == pytest.approx(35 + 5) == sum(summary.lost_by_phase.values())
-    line = "slowdown 1: at step 50, a step took 4.00 s instead of 1.00 s (a link is slow): 35.00 s"
-    assert f"\n{line} lost\n" in summary_text(summary)
+    slow, died = incident_rows(summary_text(summary))
+    assert (slow.step, slow.cost, died.cost) == ("50", "35.00 s", "5.00 s")
+    assert slow.cause == "the job was slow: a step took 4.00 s instead of 1.00 s (a link is slow)"
 
 
 def test_unbroken(job: Job) -> None:
@@ -115,7 +117,8 @@ def test_killed_rank_phases_add_up(job: Job) -> None:
     assert summary.lost_s == pytest.approx(0.050)
     assert summary.effective_ratio == pytest.approx((12.0 - 0.05) / 12.0)
     text = summary_text(summary)
-    assert "recovery 1: rank 2 died (SIGKILL), at step 40: 50 ms" in text
+    row = "40", "a", "50 ms", "rank 2 died (SIGKILL)", "rank 2 got a new process"
+    assert incident_rows(text) == [row]
     assert (
         "detect 2, stop 10, replace 0, communicate 18, set-up 4, restore 6, first step 10" in text
     )
@@ -196,7 +199,7 @@ def test_second_fault_on_the_way_belongs_to_the_recovery(job: Job) -> None:
     assert recovery.total_s == pytest.approx(0.9)
     spans = [span for _, span in recovery.phases.items() if span is not None]
     assert sum(spans) == pytest.approx(0.9)
-    assert "before the next step: rank 0 died (SIGSEGV)" in summary_text(summary_of(job))
+    assert "then: rank 0 died (SIGSEGV)" in summary_text(summary_of(job))
 
 
 def test_hung_rank_is_the_one_that_had_to_be_killed(job: Job) -> None:
@@ -217,7 +220,7 @@ def test_hung_rank_is_the_one_that_had_to_be_killed(job: Job) -> None:
     assert recovery.phases.detect_s == pytest.approx(2.0)
     assert recovery.total_s == pytest.approx(9.4)
     text = summary_text(summary_of(job))
-    assert "rank 1 hung (did not stop in time), at step 40: 9.40 s" in text
+    assert incident_rows(text)[0][:4] == ("40", "a", "9.40 s", "rank 1 hung (did not stop in time)")
     assert text.count("also affected: rank 0: waited\n") == 1
 
 
@@ -235,10 +238,12 @@ def test_a_hang_is_told_with_its_place(job: Job) -> None:
     job.step_all(5.5, 41)
     (recovery,) = summary_of(job).recoveries
     assert [cause.rank for cause in recovery.causes] == [2] and recovery.collateral == ()
-    assert (
-        "recovery 1: rank 2 has been in load (data.py:7) for 2 s; ranks 0, 1 and 3 wait for it in "
-        "backward (train.py:9), at step 40: 2.50 s"
-    ) in summary_text(summary_of(job))
+    (row,) = incident_rows(summary_text(summary_of(job)))
+    assert (row.step, row.cost) == ("40", "2.50 s")
+    assert row.cause == (
+        "rank 2 has been in load (data.py:7) for 2 s; ranks 0, 1 and 3 wait for it in "
+        "backward (train.py:9)"
+    )
 
 
 def test_rank_that_does_not_come_out_after_an_error(job: Job) -> None:
@@ -269,6 +274,7 @@ def test_an_error_that_stays_ends_the_job(job: Job) -> None:
     assert (summary.root_cause.rank, summary.root_cause.step) == (1, 40)
     text = summary_text(summary)
     assert text.startswith("failed: 40 steps in ")
+    assert [row.remedy for row in incident_rows(text)] == ["none, the job has ended"]
     assert "the traceback of rank 1:\n    Traceback\n" in text
     last = [
         "FAILED at step 40: rank 1 raised mine.BadSample: it went wrong",
@@ -335,7 +341,8 @@ def test_scale_up_is_told_with_its_phases_and_is_time_lost(growing_job: Job) -> 
     ]
     assert first.total_s == pytest.approx(1.1)
     assert summary.lost_s == pytest.approx(1.1 + 0.4)
-    assert "scale-up 1: from 4 to 6 ranks, at step 41: 1.10 s" in summary_text(summary)
+    row = "41", "-", "1.10 s", "b joined", "b got ranks; the job continued with 6 ranks"
+    assert incident_rows(summary_text(summary))[0] == row
 
 
 def test_a_node_that_is_lost_in_the_end_is_lost_at_the_newest_step(growing_job: Job) -> None:
@@ -442,7 +449,9 @@ def test_running_job(job: Job) -> None:
     assert recovery.total_s is None
     text = summary_text(summary)
     assert text.startswith("running (stopping): 40 steps")
-    assert "at step 40: not ended" in text
+    assert [(row.step, row.remedy) for row in incident_rows(text)] == [
+        ("40", "none so far; not ended")
+    ]
 
 
 def test_drained(job: Job) -> None:
@@ -481,7 +490,8 @@ def test_unmodified_script_restarts_then_fails(tmp_path: Path) -> None:
     assert restart.restart
     assert restart.total_s == pytest.approx(0.2)
     text = summary_text(summary)
-    assert text.startswith("restart 1: rank 1 exited with 3: 200 ms")
+    row = "-", "a", "200 ms", "rank 1 exited with 3", "the script was started again"
+    assert incident_rows(text) == [row]
     assert "\nFAILED: rank 1 exited with 3\n" in text
 
 

@@ -15,12 +15,14 @@ class Contacts:
     Attributes:
         nodes: the known nodes that have a lease, by name.
         leader: the name of the leader; None if no node leads.
+        former_leader: the leader before this one; "" if none was seen.
         plan: the newest plan that was announced or published.
     """
 
     def __init__(self) -> None:
         self.nodes: dict[str, ch.NodeArrived] = {}
         self.leader: str | None = None
+        self.former_leader = ""
         self.plan: NodePlan | None = None
         # The newest incarnation of each node that has left. A part may still name it afterwards.
         self._gone: dict[str, int] = {}
@@ -34,6 +36,8 @@ class Contacts:
                 if node in self.nodes and self.nodes[node].incarnation <= incarnation:
                     del self.nodes[node]
             case ch.LeaderChanged(node):
+                if self.leader is not None and self.leader != node:
+                    self.former_leader = self.leader
                 self.leader = node
             case PlanPart(plan=plan) | OrderPart(announced=plan):
                 self.add(change.contacts)

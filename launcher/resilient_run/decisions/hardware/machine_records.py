@@ -13,7 +13,8 @@ writes what the job finds out. It writes only changes, because other jobs share 
   leaving, too. A check of something that all nodes share would otherwise list all of them.
 * **A fault counts for its machine, and raises the usual number for the other ones.** So a record
   compares a machine with those that have trained at the same time, however long it has served.
-  A fault that turns out to be one of the script is taken back.
+  A fault that turns out to be one of the script is taken back. The loss of a single node counts
+  when the job has a plan without it. The loss of a rack or of all nodes is no fault of a machine.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import Finding, Ground, Machine, NodeStanding, Slot
+from resilient.protocol.model import FaultKind, Finding, Ground, Machine, NodeStanding, Slot
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.hardware import standing
 from resilient_run.decisions.members.standby import usable_nodes
@@ -93,6 +94,7 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
         return
     verdicts = [effect for effect in draft.effects if isinstance(effect, ev.JudgeNode)]
     _note_faults(draft, before)
+    _note_loss(draft, before)
     _note_returns(draft, before, {verdict.node for verdict in verdicts if verdict.is_needed})
     for verdict in verdicts:
         finding = draft.state.records[verdict.node].exclusion
@@ -119,6 +121,17 @@ def _note_faults(draft: DecisionDraft, before: JobState) -> None:
             # Without other machines, nothing says how many faults are usual.
             if faulty and others:
                 draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others)), number))
+
+
+def _note_loss(draft: DecisionDraft, before: JobState) -> None:
+    if before.plan is None or not any(isinstance(one, ev.PublishPlan) for one in draft.effects):
+        return
+    faults = (*before.recovery.faults, *draft.noted)
+    lost = {fault.worker.node for fault in faults if fault.kind is FaultKind.NODE_LOST}
+    if len(lost) == 1 and not lost & before.records.asked:
+        faulty = _names(before, lost)
+        if faulty and (others := _names(before, before.plan.nodes) - faulty):
+            draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others))))
 
 
 def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> None:

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from resilient_run.commands.launch.local import _arguments
+from tests.support.incidents import incident_rows
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT, WarmServer
 
@@ -69,7 +70,7 @@ def test_the_program_of_the_page_returns_the_model_of_plain_torch(start: Start, 
         r"```python\n(.*?)```", (ROOT / "docs/operate/launch.md").read_text(), re.S
     )[0]
     output = start(f"{program}torch.save(net.state_dict(), 'net.pt')").wait_output()
-    assert "recovery 1: rank 0 died" in output, output
+    assert incident_rows(output)[0].cause.startswith("rank 0 died"), output
     torch.manual_seed(0)
     x, net = torch.randn(1024, 8), torch.nn.Linear(8, 1)
     optimizer = torch.optim.SGD(net.parameters(), lr=0.1)

@@ -26,6 +26,7 @@ from resilient_run.output.status import SOCKET_NAME, StatusServer
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text
+from tests.support.incidents import incident_rows
 from tests.unit.report.journals import Job
 
 STATUS = {
@@ -132,7 +133,8 @@ def test_a_recovery_names_its_fault_once_and_has_the_time_of_the_report(
         "recovered in 600 ms",
         "waiting for more nodes",
     ]
-    assert ": 600 ms\n" in summary_text(summarize(read_journal(str(job.path))))
+    (row,) = incident_rows(summary_text(summarize(read_journal(str(job.path)))))
+    assert row.cost == "600 ms"
 
 
 def test_each_death_of_a_recovery_is_named(tmp_path: Path, capfd) -> None:

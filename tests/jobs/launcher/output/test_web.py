@@ -72,9 +72,9 @@ def test_the_page_and_the_metrics_agree_with_the_journal(
     assert run.wait() == 0, run.stderr
 
     summary = summarize(read_journal(str(run.logs / "journal.jsonl")))
-    expected = summary_to_json(summary)
+    expected = json.loads(json.dumps(summary_to_json(summary)))
     assert {name: past[name] for name in expected} == expected
-    assert past["outcome"] == "done" and len(past["recoveries"]) == 1
+    assert past["outcome"] == "done" and len(past["incidents"]) == 1
     metrics = {
         (name, re.sub('job=".*?",|node=".*?",?', "", labels)): float(value)
         for name, labels, value in lines

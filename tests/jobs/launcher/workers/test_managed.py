@@ -17,6 +17,7 @@ from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
+from tests.support.incidents import incident_rows
 from tests.support.waiting import wait_until
 
 FAKE = Path(__file__).parents[1] / "fake_worker.py"
@@ -327,7 +328,9 @@ def test_a_stopped_rank_is_named_and_replaced(launch: Launcher) -> None:
     assert stopped() == [exited["event"]["worker"]]
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
-    assert re.search(r"recovery \d: rank 1 is stopped \(SIGSTOP\), at step", run.stderr), run.stderr
+    assert "rank 1 is stopped (SIGSTOP)" in [row.cause for row in incident_rows(run.stderr)], (
+        run.stderr
+    )
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from resilient_run.report.journal import read_journal
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate
 from tests.support.forms import slow
+from tests.support.incidents import causes_in
 from tests.support.waiting import wait_until
 
 SIZE = {"size": "4m", "nr_inodes": "200"}
@@ -93,7 +94,7 @@ def test_a_recovery_on_a_full_disk(
     run = job.wait()
     assert run.code == 0 and steps_in(places["--checkpoint-dir"])[0] == 20, run.text()
     assert all(load_record(places["--checkpoint-dir"], 20, rank) for rank in range(2))
-    assert "recovery 1: rank 1 died" in run.stderr, run.text()
+    assert ": rank 1 died" in causes_in(run.stderr)[0], run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     assert_same_samples(run, unbroken(num_ranks=2))
     job.assert_nothing_left()

@@ -68,12 +68,18 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     job.wait_until(lambda: "the job is shown at" in job.output(), "the address of the page")
     page.goto(re.findall(r"the job is shown at (\S+)", job.output())[0])
     wait_for_text(page, "#ranks", "Compute")
-    wait_for_text(page, "#stops", "No fault so far")
+    wait_for_text(page, "#incidents", "No incident so far")
     wait_for_text(page, "#figures", re.compile(r"of 20,000Time left\d+ .*at .* a step"))
     kill_at_once(job, 1)
-    wait_for_text(page, "#stops", "Rank 1 died (SIGKILL)")
+    wait_for_text(page, "#incidents .cause", "rank 1 died (SIGKILL)")
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
-    wait_for_text(page, "#stops .row", re.findall("recovered in (.*)", job.output())[0])
+    wait_for_text(page, "#incidents .cost", re.findall("recovered in (.*)", job.output())[0])
+    wait_for_text(page, "#incidents .remedy", "rank 1 got a new process")
+    wait_for_text(page, "#machines td", page.inner_text("#incidents .machine"))
+    wait_for_text(page, "#pace .flag", "1")
+    page.click("#incidents summary")
+    wait_for_text(page, "#incidents .legend", "communicate")
+    row = page.text_content("#incident-1")
     wait_for_text(page, "#copies", "Memory")
     wait_for_text(page, "#ranks", "Compute")
     page.screenshot(path=tmp_path / "desktop.png", full_page=True)
@@ -87,9 +93,9 @@ def test_the_page_follows_a_recovery(page, launch, launcher, tmp_path):
     assert resilient_command(["report", "--html", str(report), str(job.process.logs)]) == 0
     page.goto(report.as_uri())
     wait_for_text(page, "#state", "Finished")
-    wait_for_text(page, "#stops", "Rank 1 died (SIGKILL)")
+    assert page.text_content("#incident-1") == row
     last_point = page.inner_text("#curve output")
-    page.keyboard.press("Tab")
+    page.focus("#curve svg")
     page.keyboard.press("Home")
     assert page.inner_text("#curve output") != last_point
 

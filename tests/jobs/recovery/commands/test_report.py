@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import clock, commands
+from tests.support.incidents import causes_in, incident_rows
 from tests.support.warm import ROOT
 
 TRAIN = """
@@ -94,7 +95,8 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     value = json.loads(look("report", "--json", str(tmp_path / "logs")))
     assert value["outcome"] == "done"
     assert value["num_steps"] == 20
-    (recovery,) = value["recoveries"]
+    (incident,) = value["incidents"]
+    (recovery,) = incident["standstills"]
     (cause,) = recovery["causes"]
     assert (cause["kind"], cause["rank"], cause["status"], cause["step"]) == ("died", 1, -9, 5)
     assert (recovery["step"], recovery["resume_step"]) == (5, 5)
@@ -104,11 +106,11 @@ def test_a_killed_rank_is_reported_with_phases_that_add_up(tmp_path: Path) -> No
     assert 0 < recovery["total_s"] < command_s and recovery["total_s"] * counted_share < 30
     assert 0 < value["effective_training_time_ratio"] < 1
     report = look("report", str(tmp_path / "logs"))
-    assert "recovery 1: rank 1 died (SIGKILL), at step 5" in report
+    assert causes_in(report) == ["5: rank 1 died (SIGKILL)"]
     text, _, path = report.partition("\njournal: ")
     assert re.sub("health: .*\n", "", text) in stderr, "the end of a run prints the same"
     (took,) = re.findall(r"recovered in (.*)", stderr)
-    assert f"at step 5: {took}\n" in report
+    assert incident_rows(report)[0].cost == took
     assert path.strip().endswith("journal.jsonl"), "and the report of a directory which one it is"
 
 
@@ -119,7 +121,8 @@ def test_an_unmodified_script_that_restarts(launch, tmp_path: Path) -> None:
     run = launch("--max-restarts=1", script=script, num_ranks=2).wait()
     assert run.code == 0, run.text()
     report = look("report", str(run.out / "logs"))
-    assert report.startswith("done: 2 ranks\nrestart 1: rank 1 raised SystemExit at ")
+    assert report.startswith("done: 2 ranks\n")
+    assert causes_in(report)[0].startswith("-: rank 1 raised SystemExit at ")
 
 
 @pytest.mark.slow

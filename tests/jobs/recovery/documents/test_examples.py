@@ -23,6 +23,7 @@ from tests.gpu import emulator
 from tests.jobs.recovery.harness import Launch, Run
 from tests.support.commands import communicate
 from tests.support.forms import gpu_sample, slow
+from tests.support.incidents import causes_in
 from tests.support.warm import ROOT, WarmServer
 
 pytestmark = pytest.mark.any_device
@@ -184,7 +185,7 @@ def test_the_program_of_a_page_loses_a_rank(
     [
         ("operate/health", "this node may train"),
         slow("guide/running", "runs/a/step-00000375"),
-        slow("internals/design", "recovery 1: rank 2 died (SIGKILL), at step 100"),
+        slow("internals/design", "rank 2 died (SIGKILL)\n    remedy: rank 2 got a new process"),
         slow("operate/exit-codes", "exit code 2"),
         slow("operate/gpu", "epoch 2: accuracy"),
         slow("operate/multi-node", "4 ranks on 2 nodes start"),
@@ -293,7 +294,7 @@ def test_char_gpt_loses_a_rank_of_any_mesh(launch, unbroken, name) -> None:
     fault = "--inject=kill:rank=1,step=9"
     run = launch(fault, script=GPT, arguments=(*SMALL, option), num_ranks=num_ranks).wait()
     losses, printed = losses_of(run), run.stderr
-    assert "recovery 1: rank 1 died (SIGKILL)" in printed and mesh in printed, printed
+    assert ": rank 1 died (SIGKILL)" in causes_in(printed)[0] and mesh in printed, printed
     assert losses.keys() == unbroken_losses.keys() and len(losses) == 24
     for step, loss in losses.items():
         assert abs(loss - unbroken_losses[step]) < 2e-3, (step, loss, unbroken_losses[step])

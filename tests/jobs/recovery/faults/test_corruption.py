@@ -12,6 +12,7 @@ from resilient.protocol.model import Plan
 from resilient.state.fingerprint import checksums_of
 from tests.jobs.recovery.harness import EXACT, Run, assert_same_state, launched
 from tests.jobs.recovery.nodes import Nodes
+from tests.support.incidents import causes_in
 
 pytestmark = pytest.mark.any_device
 
@@ -58,7 +59,7 @@ def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     flips = ("--inject=flip-bit:rank=0,step=6", "--inject=flip-bit:rank=2,step=19")
     run = launched(launch, "--verify-every=6", "--min-world-size=2", *flips)
     assert generations(run) == [(6, [1, 2, 3]), (18, [1, 3])], run.text()
-    assert "recovery 1: rank 0 had wrong values in " in run.stderr, run.text()
+    assert ": rank 0 had wrong values in " in causes_in(run.stderr)[0], run.text()
     assert "hung" not in run.stderr and "Traceback" not in run.stderr, run.text()
     assert_same_state(run, exact_unbroken())
 

@@ -12,6 +12,9 @@ import signal
 
 import pytest
 
+from resilient_run.report.history import History
+from resilient_run.report.journal import find_journal
+from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import (
     children_of,
     descendants_of,
@@ -27,6 +30,7 @@ from tests.jobs.recovery.harness import (
     open_gate,
 )
 from tests.support.forms import gpu_sample, slow
+from tests.support.incidents import causes_in, gather_journals, incident_rows
 
 pytestmark = pytest.mark.any_device
 
@@ -96,7 +100,7 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     aborts = run.effects("AbortGeneration")
     assert occur_in_order(num_asked, [len(abort["workers"]) for abort in aborts]), aborts
     place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
-    began = re.findall(rf"recovery \d+: rank (\d) {place}; ranks? .* waits? for it", run.stderr)
+    began = re.findall(rf"(?:s  +|  then: )rank (\d) {place}; ranks? .* waits? for it", run.stderr)
     num_false_alarms = run.generations - 1 - len(kinds)
     assert occur_in_order(hung, began) and len(began) <= len(hung) + num_false_alarms, run.text()
     if "raise" in kinds:
@@ -158,9 +162,9 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     for said in (
         "is slow, and gets a new process",
         "3 ranks continue",
-        "recovery 1: rank 2 was slow",
     ):
         assert said in run.stderr, run.text()
+    assert incident_rows(run.stderr)[0].cause.startswith("rank 2 was slow"), run.text()
     num_steps = 1 + max(int(path.name.removeprefix("after-")) for path in run.out.glob("after-*9"))
     assert_same_state(run, unbroken("--steps", str(num_steps), num_ranks=3))
 
@@ -393,7 +397,7 @@ def test_a_finished_worker_waits_while_another_fails(launch, unbroken):
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, slow(signal.SIGINT)])
-def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
+def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, signum):
     options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")
     first = at_gate(launch, *options)
     first.signal(signum)
@@ -407,6 +411,10 @@ def test_asked_to_stop_and_started_again(launch, unbroken, tmp_path, signum):
     step = run.plans()[0].resume_point.step
     assert step >= GATE, "started from the beginning"
     assert f"done: 20 steps, the last {20 - step} in " in run.stderr, run.text()
+    assert f"missing: the journal of the start that made step {step}," in run.stderr
+    text = summary_text(History(find_journal(str(gather_journals(launcher.base)))).read())
+    assert text.startswith("done: 20 steps in ") and "missing" not in text, text
+    assert causes_in(text) == [f"{step}: the job has stopped: asked to stop by signal {signum}"]
     assert_same_state(run, unbroken())
 
 

@@ -34,6 +34,7 @@ from tests.components.state.writing import scan
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.nodes import Nodes
 from tests.support.forms import gpu_sample, slow
+from tests.support.incidents import causes_in
 from tests.support.references import References
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
@@ -384,9 +385,8 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
     assert job.wait() == (74 if steps == {6} else 75), job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
-    assert step in steps and re.search(r"rank 1 died \(SIGKILL\), at step [78]", job.stderr), (
-        job.stderr
-    )
+    assert step in steps, job.stderr
+    assert re.match(r"[78]: rank 1 died \(SIGKILL\)", causes_in(job.stderr)[0]), job.stderr
     again = alone(launcher, tmp_path / "second", mesh, parallel, *options)
     assert again.wait() == 0, again.stderr
     compare(tmp_path / "second", whole(parallel, mesh), exactly=True, num_untold=step)

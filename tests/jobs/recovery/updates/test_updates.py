@@ -3,9 +3,11 @@ the code at the same steps."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
+import urllib.request
 from collections import Counter
 from concurrent.futures import Future
 from pathlib import Path
@@ -16,10 +18,16 @@ import torch
 from resilient.state.copies.checkpoint_files import steps_in
 from resilient_run.commands import tools
 from resilient_run.health.threads import in_thread
+from resilient_run.report.history import History
+from resilient_run.report.incidents import incidents_of
+from resilient_run.report.journal import find_journal
+from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import Run as Agent
 from tests.jobs.recovery.harness import Run
 from tests.jobs.recovery.nodes import Nodes
+from tests.support.calls import wait_result
 from tests.support.forms import slow
+from tests.support.incidents import gather_journals
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
@@ -149,7 +157,9 @@ def test_each_kind_of_mistake_is_taken_back_and_nobody_is_blamed(start):
     run = job.end()
     job.assert_bits()
     assert run.world_size == 2
-    assert re.search(r"in make_mistake.*\n  phases in ms: detect \d", run.stderr), run.text()
+    assert re.search(r"in make_mistake.*(\n    .*)*\n    phases in ms: detect \d", run.stderr), (
+        run.text()
+    )
     assert not any(map(run.effects, ("ExcludeSlot", "JudgeNode", "MoveRanks", "CountFault")))
 
 
@@ -187,9 +197,18 @@ def test_a_job_without_memory_checkpoints_keeps_its_code(start):
 
 
 @pytest.mark.slow
-def test_an_update_outlives_its_node_and_two_leaders(start, etcd):
-    """The loss of the first leader is the next fault. The second one is lost in the probation."""
-    job = start("fsdp", "--nnodes=2:2", "--memory-checkpoint-every=2", endpoint=etcd.endpoint)
+def test_an_update_outlives_its_node_and_two_leaders(start, etcd, launcher):
+    """The loss of the first leader is the next fault. The second one is lost in the probation.
+
+    The nodes share no log directory, so a follower has the history only from its leader.
+    """
+    options = "--nnodes=2:2", "--memory-checkpoint-every=2", "--dashboard=0"
+    job = start("fsdp", *options, endpoint=etcd.endpoint)
+
+    def page_of(agent):
+        address = re.search(r"the job is shown at (\S+)", agent.stderr)[1]
+        with wait_result(urllib.request.urlopen, f"{address}job.json") as answer:
+            return json.load(answer)
 
     def leader():
         return next((agent for agent in job.alive if agent.ask_status()["leads"]), None)
@@ -207,15 +226,27 @@ def test_an_update_outlives_its_node_and_two_leaders(start, etcd):
     job.expect(0, "waits for the next fault", "--at-next-fault", "--probation=30", agent=leader())
     job.wait_steps(3)
     assert {(line[1], line[3]) for line in job.lines()} == {(0, 1)}
+    lost = [page_of(leader())["node"]]
     job.kill(leader())
     job.wait_scale(2)
     assert "on probation" in leader().ask_status()["update"]
     job.start()  # without a secret, a new node cannot get the old code
     assert job.agents.pop().wait() == 68, job.seen()
+    lost.append(page_of(leader())["node"])
     job.kill(leader())
     job.train_until(lambda: "is done" in job.alive[0].ask_status()["update"], "it is done")
     step = step_in(job.alive[0].ask_status()["update"])
     assert job.signal_worker(job.alive[0], signal.SIGKILL)  # its spare must have the new code
     job.wait_steps(3)
+
+    def have_same_history():
+        one, other = (page_of(agent)["past"] for agent in job.alive)
+        return one and other and one["incidents"] == other["incidents"] and one
+
+    past = wait_until(have_same_history, "both pages have the same incidents", job.seen)
+    assert past["incidents"] and f"the journal of node {lost[1]} " in past["missing"][0]
     job.end()
     job.assert_bits(step)
+    summary = History(find_journal(str(gather_journals(launcher.base)))).read()
+    sites = [site.node for incident in incidents_of(summary) for site in incident.sites]
+    assert sites[:2] == lost and not summary.missing, summary_text(summary)

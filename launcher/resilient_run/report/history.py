@@ -1,0 +1,280 @@
+"""The history of a training: the journals of all its leaders and starts, read as one.
+
+Only a leader writes records, so a *term* is a piece of one journal. The terms belong together by
+two rules:
+
+* **The terms of one start have the same job id and the same `Plan.seed`.**
+* **A start continues the previous one with the same checkpoint directory if it resumes from a
+  step.** A start that begins at step 0 is a new training.
+
+The journals are looked for in the run directories beside the given one. Of a node that has never
+led, there is only the header to read. The times of all terms are converted to the monotonic clock
+of the newest one, through the wall clocks of their nodes. `Summarizer` names the gaps.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from msgspec import structs
+
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol.model import Fault, Plan
+from resilient_run.report.journal import (
+    Header,
+    Journal,
+    Record,
+    TookOver,
+    journals_in,
+    lines_of,
+    parse_record,
+    read_header,
+)
+from resilient_run.report.summary import Summarizer, Summary
+
+# Quotes within a text are escaped, so no text of a job looks like one of these.
+_TAKES_OVER, _PUBLISHES, _ANNOUNCES = (
+    f'"type":"{kind.__name__}"'.encode() for kind in (TookOver, ev.PublishPlan, ev.AnnouncePlan)
+)
+
+
+@dataclass
+class _Term:
+    """The records of one leader.
+
+    Attributes:
+        offset, end: its bytes in the journal. None: it is the last term there.
+        began_unix_s: the time of its first record.
+        predecessor: the node from which it has taken over; None if it has begun its start.
+        generation: that of the plan which it has taken over; -1 if there was none.
+        seed: that of its first plan; 0 if it has none.
+        first_step: the step of its first published plan; None if it has none.
+    """
+
+    path: str
+    header: Header
+    offset: int
+    began_unix_s: float
+    end: int | None = None
+    predecessor: str | None = None
+    generation: int = -1
+    seed: int = 0
+    first_step: int | None = None
+
+    def note_plan(self, plan: Plan, *, is_published: bool) -> None:
+        self.seed = plan.seed
+        self.first_step = plan.resume_point.step if is_published else None
+
+
+class History:
+    """Reads the history that a journal belongs to. Each `read` takes in only what is new.
+
+    Args:
+        ends_here: leave out the leaders that have followed the node of this journal.
+
+    Raises:
+        ConfigError: the file cannot be read, or its first line is not a journal's.
+
+    Attributes:
+        header: that of the given journal.
+        paths: the journals that the last `read` has used, the oldest first. It is empty if the node
+            has only followed, and no journal of its leader is here.
+    """
+
+    def __init__(self, path: str, *, ends_here: bool = False) -> None:
+        self._path, self.header, self._ends_here = path, read_header(path), ends_here
+        self._newest: _Term | None = None
+        self._summarizer = Summarizer()
+        self._offset = 0
+        self._num_damaged = 0
+        self.paths: list[str] = []
+
+    def read(self, since_s: float | None = None) -> Summary:
+        """Return the history so far.
+
+        since_s: for how long the agent of the given journal has run, if it still runs.
+        """
+        if self._newest is None or not self._read_on(self._newest):
+            self._read_anew()
+        newest = self._newest
+        path, header = (newest.path, newest.header) if newest else (self._path, self.header)
+        now_s = None
+        if since_s is not None:
+            now_s = self.header.now_s + since_s + _shift_s(self.header, header)
+        summary = self._summarizer.summary(Journal(path, header), now_s)
+        summary = replace(summary, num_damaged_lines=self._num_damaged)
+        if summary.outcome and self.header.start_unix_s > summary.unix_s(self._summarizer.last_s):
+            later = f"node {self.header.node} has started later, but no leader of it has a journal"
+            return replace(summary, missing=(*summary.missing, f"{later} here"))
+        return summary
+
+    def _read_on(self, term: _Term) -> bool:
+        """Read the new records of the newest term. Return False if they change its past."""
+        for line in _lines(term.path, self._offset):
+            if _TAKES_OVER in line or (term.first_step is None and _PUBLISHES in line):
+                return False
+            self._take(line, 0.0)
+        return True
+
+    def _read_anew(self) -> None:
+        terms = _terms_of_training(self._path, self.header, self._ends_here)
+        self._summarizer, self._num_damaged = Summarizer(), 0
+        self._newest = terms[-1] if terms else None
+        self.paths = list(dict.fromkeys(term.path for term in terms))
+        for term, following in zip(terms, [*terms[1:], None], strict=False):
+            shift_s = _shift_s(term.header, terms[-1].header)
+            if term.predecessor is None or term is terms[0]:
+                self._summarizer.begin_start(term.header.now_s + shift_s)
+            self._summarizer.lease_s = term.header.config.lease_s
+            self._offset = term.offset
+            for line in _lines(term.path, term.offset, term.end):
+                if following is not None and self._is_deposed(line, term, following):
+                    break
+                self._take(line, shift_s)
+
+    def _is_deposed(self, line: bytes, term: _Term, following: _Term) -> bool:
+        """Return whether a leader has written this line after another one had taken over. It may
+        have been cut off, and its decisions have had no effect."""
+        if following.predecessor is None or self._summarizer.generation < following.generation:
+            return False  # so a wrong clock cannot hide a plan
+        record = parse_record(line)
+        return record is not None and term.header.unix_s(record.now_s) > following.began_unix_s
+
+    def _take(self, line: bytes, shift_s: float) -> None:
+        self._offset += len(line)
+        if (record := parse_record(line)) is None:
+            self._num_damaged += 1
+        else:
+            self._summarizer.read(_shifted(record, shift_s, self._summarizer.last_s))
+
+
+def _shift_s(header: Header, other: Header) -> float:
+    """Return what must be added to a time of one journal to get the time of the other one."""
+    return (header.start_unix_s - other.start_unix_s) - (header.now_s - other.now_s)
+
+
+def _shifted(record: Record, shift_s: float, earliest_s: float) -> Record:
+    """Return the record on another clock. Its time is limited, because clocks disagree."""
+    shift_s = max(shift_s, earliest_s - record.now_s)
+    if not shift_s:
+        return record
+
+    def shifted(fault: Fault) -> Fault:
+        began_s = None if fault.began_s is None else fault.began_s + shift_s
+        return structs.replace(fault, seen_s=fault.seen_s + shift_s, began_s=began_s)
+
+    faults, cause = tuple(map(shifted, record.faults)), record.cause and shifted(record.cause)
+    return structs.replace(record, now_s=record.now_s + shift_s, faults=faults, cause=cause)
+
+
+# ---------------------------------------------------------------- which terms belong together
+
+
+def _terms_of_training(path: str, header: Header, ends_here: bool) -> list[_Term]:
+    """Return the terms of the training of this journal in their order, up to its start."""
+    own = _terms_in(path, header)
+    terms = [*own, *_terms_beside(path, header)]
+    of_job = own or [term for term in terms if term.header.job == header.job and not ends_here]
+    if not of_job:
+        return []
+    newest = max(of_job, key=lambda term: term.began_unix_s)
+    found = _of_same_start(newest, terms)
+    if ends_here:
+        del found[found.index(newest) + 1 :]
+    while before := _term_before(found[0], [term for term in terms if term not in found]):
+        found[:0] = [term for term in _of_same_start(before, terms) if term not in found]
+    return found
+
+
+def _of_same_start(one: _Term, terms: Sequence[_Term]) -> list[_Term]:
+    start = one.header.job, one.seed
+    same = [
+        term
+        for term in terms
+        if term.path == one.path or (one.seed and (term.header.job, term.seed) == start)
+    ]
+    return sorted(same, key=lambda term: (term.generation, term.began_unix_s))
+
+
+def _term_before(first: _Term, others: Sequence[_Term]) -> _Term | None:
+    """Return a term that the first known one continues, although it has another seed."""
+    header = first.header
+    earlier = [term for term in others if term.began_unix_s < first.began_unix_s]
+    if first.predecessor is None and first.first_step and header.checkpoints:
+        trained = (term for term in earlier if term.first_step is not None)
+        found = [term for term in trained if term.header.checkpoints == header.checkpoints]
+    elif first.predecessor and first.generation < 0:  # no plan has passed the seed on
+        leader = header.job, first.predecessor
+        found = [term for term in earlier if (term.header.job, term.header.node) == leader]
+    else:
+        return None
+    return max(found, key=lambda term: term.began_unix_s, default=None)
+
+
+def _terms_beside(path: str, header: Header) -> Iterator[_Term]:
+    """Yield the terms in the other run directories that have this job id or these checkpoints."""
+    if not header.job:
+        return
+    own = os.path.dirname(os.path.realpath(path))
+    with suppress(OSError):
+        # In a directory that everybody can write to, another user could leave a false history.
+        owners = {os.getuid(), os.stat(own).st_uid}
+        with os.scandir(os.path.dirname(own)) as entries:
+            others = [
+                entry.path for entry in entries if entry.path != own and not entry.is_symlink()
+            ]
+        for other in journals_in(others, owners):
+            with suppress(ConfigError):
+                theirs = read_header(other)
+                shares_checkpoints = header.checkpoints and theirs.checkpoints == header.checkpoints
+                if theirs.job == header.job or shares_checkpoints:
+                    yield from _terms_in(other, theirs)
+
+
+def _terms_in(path: str, header: Header) -> list[_Term]:
+    """Return the terms of a journal. Only the first lines and plans of each one are decoded."""
+    terms: list[_Term] = []
+    lines = _lines(path, 0)
+    end = len(next(lines, b""))
+    for line in lines:
+        offset, end = end, end + len(line)
+        lacks_plan = bool(terms) and terms[-1].first_step is None
+        has_plan = lacks_plan and (_PUBLISHES in line or _ANNOUNCES in line)
+        if terms and not has_plan and _TAKES_OVER not in line:
+            continue
+        if (record := parse_record(line)) is None or record.phase is None:
+            continue
+        if not terms or isinstance(record.event, TookOver):
+            if terms:
+                terms[-1].end = offset
+            terms.append(_new_term(path, header, offset, record))
+        for effect in record.effects:
+            if isinstance(effect, ev.PublishPlan | ev.AnnouncePlan):
+                terms[-1].note_plan(effect.plan, is_published=isinstance(effect, ev.PublishPlan))
+    return terms
+
+
+def _new_term(path: str, header: Header, offset: int, record: Record) -> _Term:
+    """Return what the first record of a term says about it."""
+    term = _Term(path, header, offset, header.unix_s(record.now_s))
+    if isinstance(record.event, TookOver):
+        term.predecessor = record.event.predecessor
+        if (published := record.event.inputs.published) is not None:
+            term.generation = published.plan.generation
+            term.note_plan(published.plan, is_published=True)
+    return term
+
+
+def _lines(path: str, offset: int, end: int | None = None) -> Iterator[bytes]:
+    """Yield the complete lines in a range of bytes, as far as the file can be read."""
+    with suppress(OSError), open(path, "rb") as file:
+        file.seek(offset)
+        for line in lines_of(file):
+            if not line.endswith(b"\n") or offset == end:
+                return
+            offset += len(line)
+            yield line

@@ -1,0 +1,171 @@
+"""The journals of the leaders and starts of one training are joined, and no others."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Config, Outcome, Status, WorkerReport
+from resilient_run.decisions.cluster.log import Published
+from resilient_run.decisions.job import failover
+from resilient_run.report import history
+from resilient_run.report.history import History
+from resilient_run.report.incidents import incidents_of
+from resilient_run.report.journal import GaveUp, Record, StepSeen, TookOver
+from resilient_run.report.text import summary_text
+from tests.support.incidents import incident_rows
+from tests.unit.report.journals import HEADER, Job, line
+
+TWO_NODES = {"min_nodes": 1, "max_nodes": 2, "num_spares": 0, "lease_s": 30.0}
+
+
+def journal_of(logs: Path, name: str) -> Path:
+    (logs / name).mkdir()
+    return logs / name / "journal.jsonl"
+
+
+def name(job: Job, unix_s: float, /, **names: str) -> Job:
+    """Give a journal the header of an agent whose monotonic clock was 0 at this time."""
+    header = replace(HEADER, config=job.state.config, start_unix_s=unix_s, **names)
+    job.path.write_bytes(line(header) + job.path.read_bytes().partition(b"\n")[2])
+    return job
+
+
+def append(job: Job, now_s: float, event: StepSeen | GaveUp | TookOver) -> None:
+    phase = job.state.phase if isinstance(event, TookOver) else None
+    with job.path.open("ab") as file:
+        file.write(line(Record(now_s, event, phase, ())))
+
+
+def start(logs: Path, run: str, unix_s: float, step: int, checkpoints: str = "c") -> Job:
+    """Return a start that has made its first step, from a checkpoint of this step, at 2 s."""
+    job = Job(journal_of(logs, run), num_ranks=1, num_spares=0, persists=True)
+    job.feed(1.0, ev.WorkerReady(job.worker(0), persisted_step=step or None))
+    job.enter(1.0, joined_s=1.1, restored_s=1.2)
+    job.step_all(2.0, step + 1)
+    job.feed(2.0, ev.PaceMeasured(0.5))
+    return name(job, unix_s, node="a", job=run, checkpoints=checkpoints)
+
+
+def stop(job: Job, now_s: float, step: int) -> None:
+    job.feed(now_s, ev.DrainRequested(15))
+    job.interrupt(now_s, 0, step)
+    job.feed(now_s + 1, ev.Persisted(job.worker(0), step, attempt=job.state.ending.attempt))
+    job.end(now_s + 2, status=75)
+    assert job.state.outcome is Outcome.DRAINED
+
+
+def text_of(job: Job) -> str:
+    return summary_text(History(str(job.path)).read())
+
+
+def test_a_stop_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> None:
+    stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
+    append(start(tmp_path, "killed", 1100.0, step=50), 20.0, StepSeen(0, 80, 0.0))
+    start(tmp_path, "of another training", 1150.0, step=70, checkpoints="other")
+    text = text_of(start(tmp_path, "last", 1200.0, step=60))
+    stopped, killed = incident_rows(text)
+    assert stopped[:4] == ("50", "-", "72.00 s", "the job has stopped: asked to stop by signal 15")
+    assert killed[:3] == ("80", "-", f"{82 + 20 * 0.5:.2f} s") and "was killed" in killed.cause
+    assert killed.remedy == "the job was started again; 20 steps repeated, from step 60 on"
+    assert text.startswith("running: 61 steps in 201.0 s") and "missing:" not in text
+
+
+def test_a_start_from_step_0_is_a_new_training(tmp_path: Path) -> None:
+    stop(start(tmp_path, "old", 1000.0, step=0), 30.0, step=50)
+    stop(start(tmp_path, "new", 1100.0, step=0), 10.0, step=20)
+    reader = History(str(start(tmp_path, "last", 1200.0, step=20).path))
+    assert [incident.step for incident in incidents_of(reader.read())] == [20]
+    assert [Path(path).parent.name for path in reader.paths] == ["new", "last"]
+
+
+def test_the_time_after_a_finished_start_is_not_lost(tmp_path: Path) -> None:
+    job = start(tmp_path, "first", 1000.0, step=0)
+    job.feed(11.0, ev.WorkerFinished(job.worker(0), 0, 20, (), 20))
+    job.end(11.0)
+    summary = History(str(start(tmp_path, "longer", 9000.0, step=20).path)).read()
+    assert (summary.training_s, summary.lost_s, summary.missing) == (11.0, 0.0, ())
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+def test_a_start_without_a_journal_is_named(tmp_path: Path, is_first: bool) -> None:
+    if not is_first:
+        stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
+    text = text_of(start(tmp_path, "last", 1200.0, step=90))
+    assert "\nmissing: the journal of the start that made step 90, before " in text
+
+
+@pytest.mark.security
+@pytest.mark.skipif(os.getuid() != 0, reason="only root can give a directory to another user")
+def test_another_user_cannot_add_to_the_history(tmp_path: Path) -> None:
+    stop(start(tmp_path, "planted", 1000.0, step=0), 30.0, step=50)
+    job = start(tmp_path, "own", 1100.0, step=50)
+    assert incident_rows(text_of(job))
+    os.chown(tmp_path / "planted", 12345, 12345)
+    assert not incident_rows(text_of(job))
+
+
+@pytest.fixture
+def leaders(tmp_path: Path) -> tuple[Job, Job]:
+    """Node a leads, and loses its power after step 60, at 1032 s. Node b takes over 25 s later."""
+    old = Job(journal_of(tmp_path, "a"), num_ranks=1, **TWO_NODES)
+    old.feed(0.2, ev.NodeJoined("b", 1))
+    old.start()
+    old.feed(2.0, ev.PaceMeasured(0.5))
+    append(old, 20.0, StepSeen(0, 37, 0.0))
+    name(old, 1000.0, node="a", job="j")
+
+    new = Job(journal_of(tmp_path, "b"), **TWO_NODES)
+    new.path.write_bytes(line(HEADER))
+    name(new, 900.0, node="b", job="j")
+    plan = old.state.plan
+    report = WorkerReport(old.worker(1), Status.RESTORED, plan.members[1].slot, 0, 1)
+    inventory = ev.NodeJoined("b", 1, workers=(report,), managed=True)
+    published = Published(plan, archive=failover.archive(old.state))
+    inputs = failover.FailoverInputs(published, (inventory,), dead=(("a", 0),))
+    new.state, _, events = failover.resume(Config(**TWO_NODES), inputs, 157.0)
+    append(new, 157.0, TookOver.of(7, inputs, "a"))
+    append(new, 157.0, StepSeen(0, 60, 25.0))
+    for event in (*events, ev.StoreOpened(1, "127.0.0.1", 1001)):
+        new.feed(157.0, event)
+    new.interrupt(157.0, 1, 60)
+    new.enter(157.0, joined_s=157.1, restored_s=157.2)
+    new.step_all(158.0, 61)
+    return old, new
+
+
+def test_a_lost_leader_costs_the_time_in_which_nobody_has_led(leaders: tuple[Job, Job]) -> None:
+    old, new = leaders
+    append(old, 400.0, GaveUp())  # it was only cut off, and has ended much later
+    text = text_of(new)
+    assert incident_rows(text) == [
+        ("60", "a", "25.50 s", "the node of rank 0 was lost",
+         "a gave up ranks; the job continued with 1 rank"),
+    ]  # fmt: skip
+    assert text.startswith("running: 61 steps in 57.0 s") and "missing:" not in text
+    assert text_of(old) == text
+    assert History(str(old.path), ends_here=True).read().outcome is Outcome.UNRECOVERABLE
+
+
+def test_a_leader_without_a_journal_is_named(leaders: tuple[Job, Job]) -> None:
+    old, new = leaders
+    old.path.unlink()
+    assert "\nmissing: the journal of node a that led until " in text_of(new)
+
+
+def test_a_follower_finds_the_history_and_only_new_lines_are_decoded(
+    leaders: tuple[Job, Job], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _, new = leaders
+    follower = journal_of(tmp_path, "c")
+    follower.write_bytes(line(replace(HEADER, node="c", job="j")))
+    reader = History(str(follower))
+    assert len(reader.read().recoveries) == 1
+    decoded, parse = [], history.parse_record
+    monkeypatch.setattr(history, "parse_record", lambda text: decoded.append(text) or parse(text))
+    append(new, 170.0, StepSeen(1, 85, 0.0))
+    assert (reader.read().num_steps, len(decoded)) == (85, 1)
