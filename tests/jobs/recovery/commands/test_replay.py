@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
@@ -19,7 +18,7 @@ def test_a_real_job_is_decided_the_same_and_by_a_broken_core_otherwise(
     run = launch("--inject=kill:rank=1,step=5", arguments=("--steps=12",), num_ranks=3).wait()
     assert run.code == 0, run.text()
     path = find_journal(str(run.out / "logs"))
-    num_decisions = len(Path(path).read_text().splitlines()) - 1
+    num_decisions = sum(bool(line.get("phase")) for line in run.journal)
     assert main([str(run.out / "logs")]) == 0
     out = capsys.readouterr().out
     assert out == f"journal: {path}\n{num_decisions} decisions: this release decides the same\n"

@@ -207,7 +207,7 @@ def test_an_update_outlives_its_node_and_two_leaders(start, etcd, launcher):
 
     def page_of(agent):
         address = re.search(r"the job is shown at (\S+)", agent.stderr)[1]
-        with wait_result(urllib.request.urlopen, f"{address}job.json") as answer:
+        with wait_result(urllib.request.urlopen, f"{address}job.json", timeout_s=30) as answer:
             return json.load(answer)
 
     def leader():
