@@ -46,7 +46,13 @@ from typing import NamedTuple, TypeVar
 
 from resilient.protocol import events as ev
 from resilient.protocol.activity import ServiceUse
-from resilient.protocol.anomalies import StepSpans, WrongStep, has_steps, joined_steps
+from resilient.protocol.anomalies import (
+    StepSpans,
+    WrongStep,
+    describe_steps,
+    has_steps,
+    joined_steps,
+)
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
@@ -495,10 +501,6 @@ class Summarizer:
         if isinstance(event, ev.WorkerFailed) and event.error.first_result and self.open is None:
             repetition = self._begin(now_s)
             repetition.step, repetition.is_repetition = event.step, True
-        if isinstance(event, ev.WorkerRestored):
-            self._note_skips(event.inherited, "an earlier start has decided this")
-        if isinstance(event, ev.ServicesUsed):
-            self._note_services(event)
         self._note(event, record)
         self._note_nodes(event, record)
         self._count_steps(event, now_s)
@@ -597,8 +599,10 @@ class Summarizer:
             case ev.ExcludeSlot():
                 stop.blamed.add(effect.slot.node)
                 stop.notes.append(effect.text)
-            case ev.MoveRanks() | ev.NameLinks() | ev.SkipSteps():
+            case ev.MoveRanks() | ev.NameLinks():
                 stop.notes.append(effect.text)
+            case ev.SkipSteps():  # the reason has a line of its own
+                stop.notes.append(f"the job has left out {describe_steps(effect.steps)}")
 
     def _machines(self) -> dict[Site, str]:
         ranked = self.plan.nodes if self.plan is not None else ()
@@ -623,6 +627,10 @@ class Summarizer:
                 self._end(record.now_s)
                 self.outcome, self.reason = event.outcome, record.reason
                 self.has_given_up = True
+            case ev.WorkerRestored():
+                self._note_skips(event.inherited, "an earlier start has decided this")
+            case ev.ServicesUsed():
+                self._note_services(event)
             case ev.WorkerReady():
                 self.managed = True
             case ev.WorkerExited() if self.plan is not None and self.ended_s is None:
@@ -770,6 +778,13 @@ class Summarizer:
         if known_step is not None and plan.resume_point.step > known_step and not plan.generation:
             who = f"the journal of the start that made step {plan.resume_point.step}, before "
             self.gaps.append((who, now_s, ". Give all starts of a training the same --log-dir"))
+        stop = self.open
+        if stop is not None and stop.is_new_start and stop.next_generation == -1:
+            # A killed job has made further steps after its last record, which are not lost.
+            unseen_s = max(0, plan.resume_point.step - stop.step) * (self.usual_step_s or 0.0)
+            if self.last_step is None and not stop.has_faults:
+                stop.first_seen_s = min(stop.first_seen_s + unseen_s, stop.collecting_s or now_s)
+                self.pace.reach(stop.first_seen_s, plan.resume_point.step)
         if self.finished_s is not None:
             self.idle_s += now_s - self.finished_s
         self.last_step = self.finished_s = None

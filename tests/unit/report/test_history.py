@@ -75,6 +75,12 @@ def test_a_stop_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> 
     assert text.startswith("running: 61 steps in 201.0 s") and "missing:" not in text
 
 
+def test_the_steps_after_the_last_record_of_a_killed_start_are_not_lost(tmp_path: Path) -> None:
+    start(tmp_path, "killed", 1000.0, step=0)
+    (row,) = incident_rows(text_of(start(tmp_path, "last", 1100.0, step=101)))
+    assert (row.step, row.cost) == ("101", f"{100 - 100 * 0.5:.2f} s")
+
+
 def test_a_start_from_step_0_is_a_new_training(tmp_path: Path) -> None:
     stop(start(tmp_path, "old", 1000.0, step=0), 30.0, step=50)
     stop(start(tmp_path, "new", 1100.0, step=0), 10.0, step=20)

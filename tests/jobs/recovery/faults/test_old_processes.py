@@ -50,7 +50,8 @@ def test_new_processes_cure_an_error_of_all_old_ones(launch, shared_script, unbr
     job = {"script": shared_script(SCRIPT), "num_ranks": 2}
     options = "--arena=no", "--memory-checkpoint-every=100", "--checkpoint-dir=saved"
     run = launch(*options, arguments=(layout, "wear"), **job).wait()
-    assert run.code == 0 and run.stderr.count("starting ranks 0 and 1 again") == 1, run.text()
+    # The line comes at that time, and in the report.
+    assert run.code == 0 and run.stderr.count("starting ranks 0 and 1 again") == 2, run.text()
     assert run.effects("Persist")[0]["step"] == 5, run.text()
     assert run.plans()[-1].resume_point.step == 5, run.text()
     assert run.stdout == unbroken(layout, **job).stdout != "", run.text()
