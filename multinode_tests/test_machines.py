@@ -24,6 +24,7 @@ from multinode_tests.history import History
 from multinode_tests.hosts import Host, Network
 from multinode_tests.jobs import JOB_TIMEOUT_S, Agent, Job, on_standby
 from resilient_run.commands import tools
+from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text
@@ -354,6 +355,8 @@ def link_that_only_slows_the_job(cluster: Cluster) -> None:
     summary = summarize(read_journal(find_journal(str(leader.logs))))
     assert summary.lost_by_phase["slow steps"] > 0 and not summary.recoveries, job.seen()
     assert cluster.first_step == summary.scale_ups[-1].step, "no step is lost"
+    *_, incident = incidents_of(summary)
+    assert incident.slowdown and incident.standstills[-1].left == (incident.sites[0].node,)
 
 
 def network_that_is_down_and_comes_back(cluster: Cluster) -> None:

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 _ROW = re.compile(
-    r"^\d+ +\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  (\S+) +(.+?)  +([\d.]+ m?s) +(.*)\n    remedy: (.*)",
+    r"^\d+ +\d{4}-\d\d-\d\d \d\d:\d\d:\d\d  (\S+) +(.+?)  +([\d.]+ (?:m?s|min|h)) +(.*)"
+    r"\n    remedy: (.*)",
     re.MULTILINE,
 )
 

@@ -47,7 +47,7 @@ class _Term:
     """The records of one leader.
 
     Attributes:
-        offset, end: its bytes in the journal. None: it is the last term there.
+        offset, end: its bytes in the journal, as far as they were written.
         began_unix_s: the time of its first record.
         predecessor: the node from which it has taken over; None if it has begun its start.
         generation: that of the plan which it has taken over; -1 if there was none.
@@ -59,7 +59,7 @@ class _Term:
     header: Header
     offset: int
     began_unix_s: float
-    end: int | None = None
+    end: int = 0
     predecessor: str | None = None
     generation: int = -1
     seed: int = 0
@@ -255,6 +255,8 @@ def _terms_in(path: str, header: Header) -> list[_Term]:
         for effect in record.effects:
             if isinstance(effect, ev.PublishPlan | ev.AnnouncePlan):
                 terms[-1].note_plan(effect.plan, is_published=isinstance(effect, ev.PublishPlan))
+    if terms:
+        terms[-1].end = end  # a later line may change what is known of this term
     return terms
 
 

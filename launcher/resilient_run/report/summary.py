@@ -377,6 +377,7 @@ class _Open:
     is_repetition: bool = False
     is_new_start: bool = False
     tests_links: bool = False
+    follows_failover: bool = False
     reason: str = ""
     due_s: float | None = None  # when the step was due that has not come
     blamed: set[str] = field(default_factory=set)  # by the verdicts on nodes and slots
@@ -395,6 +396,7 @@ class Summarizer:
         self.last_s = -math.inf  # the time of the newest record
         self.began_s: float | None = None  # of the first start, if `begin_start` was called
         self.lease_s = 10.0  # see `Config`
+        self.took_over_s = -math.inf
         self.phase = ""
         self.plan: Plan | None = None
         self.killed: set[Worker] = set()
@@ -538,6 +540,7 @@ class Summarizer:
         known = self.step, self.generation, self.world_size, self.first_step
         self.open = _Open(now_s, *known, [_RecoveryFaults(plan=self.plan)])
         self.open.tests_links, self.doubts_links = self.doubts_links, False
+        self.open.follows_failover = now_s - self.took_over_s < self.lease_s
         if self.stepped_s is not None and self.usual_step_s:
             self.open.due_s = self.stepped_s + self.usual_step_s
         return self.open
@@ -679,6 +682,7 @@ class Summarizer:
         """Go on with the state of a new leader. The journal of another node has what was before."""
         inputs, is_first = event.inputs, self.entered_s is None
         self.usual_step_s = inputs.usual_step_s or self.usual_step_s
+        self.took_over_s = now_s
         self._count_slowdown(now_s)  # the new leader does not know of it
         if self.ended_s is not None and inputs.ended is None:  # only the last leader has ended
             self._reopen()
@@ -1058,8 +1062,10 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool, lease_s: floa
     if began_s is None and opened.due_s is not None and first.kind is FaultKind.COLLECTIVE:
         began_s = opened.due_s
     elif began_s is None and opened.due_s is not None and first.kind is FaultKind.NODE_LOST:
-        # A loss is noticed within a lease and a failover. The time before was work between steps.
-        began_s = max(opened.due_s, opened.first_seen_s - 2 * lease_s)
+        # A leader notices a loss within about a lease, so the time before was work between steps.
+        # But a job can be without a leader for any time.
+        longest_s = math.inf if opened.follows_failover else 2 * lease_s
+        began_s = max(opened.due_s, opened.first_seen_s - longest_s)
     is_there = plan is not None and first.worker.node in plan.nodes
     is_whole = opened.world_size == opened.old_world_size
     return Recovery(

@@ -387,7 +387,7 @@ def _incident_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str
     rows = [("incident", "time", "step", "machine", "cost", "cause")]
     for number, incident in enumerate(incidents, start=1):
         when, step = time_of_day(summary.unix_s(incident.began_s)), step_of(incident)
-        cells = machine_text(incident), duration(incident.cost_s), cause_text(incident)
+        cells = machine_text(incident), _cost_text(incident.cost_s), cause_text(incident)
         rows.append((str(number), when, "-" if step is None else str(step), *cells))
     head, *aligned = table(rows)
     lines = [head] if incidents else []
@@ -397,6 +397,13 @@ def _incident_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str
         below += [_phases_line(stop) for stop in timed if stop is not summary.failure]
         lines += [row, *(f"    {line}" for line in below)]
     return lines
+
+
+def _cost_text(cost_s: float) -> str:
+    """Return a text like "6.55 s" or "1.5 h". The function `cost` in live.html is the same."""
+    if cost_s < 180:
+        return duration(cost_s)
+    return f"{cost_s / 60:.1f} min" if cost_s < 7200 else f"{cost_s / 3600:.1f} h"
 
 
 def _is_restart(stop: Standstill) -> bool:
@@ -496,7 +503,7 @@ def _machine_lines(machines: Sequence[MachineHistory]) -> list[str]:
     rows = [("machine", "state", "cost", "incidents")]
     for machine in machines:
         newest = [str(number) for number in reversed(machine.numbers)]
-        rows.append((str(machine.site), machine.state, duration(machine.cost_s), _some(newest)))
+        rows.append((str(machine.site), machine.state, _cost_text(machine.cost_s), _some(newest)))
     return table(rows) if machines else []
 
 

@@ -20,7 +20,7 @@ from resilient_run.report.text import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
 
-TWO_NODES = {"min_nodes": 1, "max_nodes": 2, "num_spares": 0, "lease_s": 30.0}
+TWO_NODES = {"min_nodes": 1, "max_nodes": 2, "num_spares": 0, "lease_s": 10.0}
 
 
 def journal_of(logs: Path, name: str) -> Path:
