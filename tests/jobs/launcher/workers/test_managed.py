@@ -247,7 +247,8 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
     assert run.wait() == 70
     assert "The last new one has ended in its imports" in run.stderr, run.stderr
     assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
-    assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
+    assert "failed: 10 steps in" in run.stderr, run.stderr
+    assert incident_rows(run.stderr)[-1].step == "10", run.stderr
 
 
 @pytest.mark.slow
