@@ -17,6 +17,7 @@ from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
+from tests.support.incidents import incident_rows
 from tests.support.waiting import wait_until
 
 FAKE = Path(__file__).parents[1] / "fake_worker.py"
@@ -246,7 +247,8 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
     assert run.wait() == 70
     assert "The last new one has ended in its imports" in run.stderr, run.stderr
     assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
-    assert "failed: 10 steps in" in run.stderr and "at step 10" in run.stderr, run.stderr
+    assert "failed: 10 steps in" in run.stderr, run.stderr
+    assert incident_rows(run.stderr)[-1].step == "10", run.stderr
 
 
 @pytest.mark.slow
@@ -327,7 +329,9 @@ def test_a_stopped_rank_is_named_and_replaced(launch: Launcher) -> None:
     assert stopped() == [exited["event"]["worker"]]
     (launch.base / "finish").touch()
     assert run.wait() == 0, run.stderr
-    assert re.search(r"recovery \d: rank 1 is stopped \(SIGSTOP\), at step", run.stderr), run.stderr
+    assert "rank 1 is stopped (SIGSTOP)" in [row.cause for row in incident_rows(run.stderr)], (
+        run.stderr
+    )
 
 
 @pytest.mark.slow
