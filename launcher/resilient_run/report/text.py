@@ -118,10 +118,9 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += _incident_lines(summary, incidents)
     lines += _machine_lines(machines_of(summary, incidents))
     lines += _pace_lines(summary, incidents)
-    if times_s := [its.total_s or 0.0 for its in summary.scale_ups if its.is_repetition]:
-        lines.append(
-            f"steps computed twice to verify them: {len(times_s)}, in {duration(sum(times_s))}"
-        )
+    if runs := [its for its in summary.scale_ups if its.is_repetition]:
+        num_steps, time_s = len({its.step for its in runs}), sum(its.total_s or 0 for its in runs)
+        lines.append(f"steps computed again to verify them: {num_steps}, in {duration(time_s)}")
     lines += _mesh_lines(summary.meshes)
     lines += [
         f"service {name}: {duration(use.waited_s)} in {counted(use.num_waits, 'wait')}, "

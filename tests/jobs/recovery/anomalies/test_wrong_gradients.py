@@ -23,7 +23,7 @@ def test_a_wrong_bit_in_a_repeated_step_is_undone(launcher, references, layout, 
         checks = [5, 5, 11, 11, 17, 17, 12, 17, 17, 23, 23]
     assert [plan.resume_point.step for plan in run.plans()] == [0, *checks]
     line = f"step 17: the gradient of model.4.mask had other bits on rank {num_ranks - 1} when"
-    assert line in run.stderr and "computed twice to verify them: 4" in run.stderr, run.text()
+    assert line in run.stderr and "computed again to verify them: 4" in run.stderr, run.text()
     assert ("has only one replica" not in run.stderr) == has_partners, run.text()
 
 
