@@ -352,7 +352,11 @@ class RankWork(Struct, frozen=True):
         wait_s: median of the time in which the rank waits for the other ranks.
         num_samples: median of the samples in a step.
         step_s: median of the whole steps. If their work varies, it is steadier than the sum above.
-        stall_s: how far the mean wait exceeds its median. The longest wait is left out.
+        stall_s: how far the mean wait exceeds its median, if the mean step does so, too.
+        least_wait_s: the shortest wait in any step.
+        excess_s: the most by which the rank has computed longer than usual, and has waited less in
+            return. Batches of different lengths cause this, but an evaluation does not.
+        queued_s: median of the time in which the rank waits for a processor.
     """
 
     rank: int
@@ -364,6 +368,9 @@ class RankWork(Struct, frozen=True):
     num_samples: float
     step_s: float
     stall_s: float = 0.0
+    least_wait_s: float = 0.0
+    excess_s: float = 0.0
+    queued_s: float = 0.0
 
 
 class WorkMeasured(Message, frozen=True):

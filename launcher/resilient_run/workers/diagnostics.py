@@ -40,6 +40,16 @@ def is_stopped(pid: int | None) -> bool:
     return process_state(pid) == STOPPED
 
 
+def queued_s(pid: int | None) -> float:
+    """Return for how long the main thread has been ready to run, but has had no processor. The
+    result is 0 if the kernel does not count this time."""
+    try:
+        with open(f"/proc/{pid}/schedstat", "rb") as file:
+            return int(file.read().split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
+
+
 def has_stopped_child(pid: int | None) -> bool:
     """Return whether a signal has stopped a descendant."""
     return any(map(is_stopped, descendants(pid)))

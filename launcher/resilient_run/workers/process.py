@@ -10,6 +10,7 @@ does not show it, because a forked data-loader process may still hold the socket
 from __future__ import annotations
 
 import errno
+import math
 import os
 import select
 import signal
@@ -60,6 +61,7 @@ class WorkerProcess:
         renewal: a new process continues as this worker when the present one has ended.
         must_end: the agent has begun to end the worker, so it gets no new process.
         asked: its request for the next training.
+        queue_reading: the time of the last look at its steps, and its `diagnostics.queued_s` then.
     """
 
     worker: Worker
@@ -78,6 +80,7 @@ class WorkerProcess:
     renewal: Renewal | None = None
     must_end: bool = False
     asked: ev.TrainingAsked | None = None
+    queue_reading: tuple[float, float] = (-math.inf, 0.0)
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

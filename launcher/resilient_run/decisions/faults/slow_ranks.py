@@ -72,12 +72,17 @@ _Value = TypeVar("_Value")
 
 
 class WorkTimes(NamedTuple):
-    """The times of one step on one rank; see `resilient.protocol.page.StepTimes`."""
+    """The times of one step on one rank; see `resilient.protocol.page.StepTimes`.
+
+    Attributes:
+        queued_s: the part of the other times in which the rank has waited for a processor.
+    """
 
     data_s: float
     compute_s: float
     wait_s: float
     num_samples: int
+    queued_s: float = 0.0
 
 
 class WorkSummary:
@@ -135,9 +140,9 @@ def _length_s(step: WorkTimes) -> float:
 
 
 def _sum_up(rank: int, steps: Sequence[WorkTimes]) -> RankWork:
-    data, compute, wait, num_samples = zip(*steps, strict=True)
+    data, compute, wait, num_samples, queued = zip(*steps, strict=True)
     work = sorted(map(sum, zip(data, compute, strict=True)))
-    quarter = len(work) // 4
+    quarter, lengths = len(work) // 4, [*map(_length_s, steps)]
     return RankWork(
         rank,
         work[quarter],
@@ -146,17 +151,48 @@ def _sum_up(rank: int, steps: Sequence[WorkTimes]) -> RankWork:
         median(compute),
         median(wait),
         median(num_samples),
-        median(map(_length_s, steps)),
-        max(0.0, fmean(sorted(wait)[:-1]) - median(wait)),
+        median(lengths),
+        min(_skew_s(wait), _skew_s(lengths)),
+        min(wait),
+        _excess_s(steps),
+        median(queued),
     )
+
+
+def _excess_s(steps: Sequence[WorkTimes]) -> float:
+    """Return `RankWork.excess_s`.
+
+    If the batches differ in their lengths, the ranks take turns. A rank computes longer in one
+    step, and waits about as long for another rank in the next one.
+    """
+    own = [(max(0.0, step.compute_s - step.queued_s), step.wait_s) for step in steps]
+    usual_s = median(compute_s for compute_s, _ in own)
+    longest_wait_s = max(wait_s for _, wait_s in own)
+    excesses_s = sorted(
+        min(compute_s - usual_s, longest_wait_s - wait_s)
+        for compute_s, wait_s in own
+        if compute_s + wait_s <= usual_s + SLOW * longest_wait_s  # a longer step is no such turn
+    )
+    # Many short steps always have some outliers, such as those of the garbage collector.
+    return max(0.0, excesses_s[-1 - len(excesses_s) // (2 * NUM_STEPS)])
+
+
+def _skew_s(times_s: Sequence[float]) -> float:
+    """Return how far the mean exceeds the median. The longest time is left out of the mean."""
+    return max(0.0, fmean(sorted(times_s)[:-1]) - median(times_s))
 
 
 def _has_changed(old: RankWork, new: RankWork) -> bool:
-    pairs = (old.low_s, new.low_s), (old.high_s, new.high_s), (old.data_s, new.data_s)
     return any(
         max(pair) > CHANGE * min(pair) and max(pair) - min(pair) > MIN_DIFFERENCE_S / 2
-        for pair in (*pairs, (old.step_s + old.stall_s, new.step_s + new.stall_s))
+        for pair in zip(_watched_s(old), _watched_s(new), strict=True)
     )
+
+
+def _watched_s(work: RankWork) -> tuple[float, ...]:
+    """Return the times of a summary whose changes the leader must learn soon."""
+    with_step = (work.step_s + part_s for part_s in (work.stall_s, work.excess_s))
+    return work.low_s, work.high_s, work.data_s, *with_step
 
 
 # ---------------------------------------------------------------- the comparison
@@ -307,7 +343,7 @@ def _stages(work: Mapping[int, RankWork], plan: Plan) -> dict[int, list[RankWork
 
 def _usual(works: Sequence[RankWork]) -> RankWork:
     """Return the medians of these summaries. Of two ranks, the faster one counts."""
-    _, low, high, data, compute, wait, samples, step, _ = zip(*map(astuple, works), strict=True)
+    _, low, high, data, compute, wait, samples, step, *_ = zip(*map(astuple, works), strict=True)
     low_s, high_s, data_s, compute_s = map(median_low, (low, high, data, compute))
     wait_s, num_samples, step_s = median_high(wait), median_low(samples), median_low(step)
     return RankWork(-1, low_s, high_s, data_s, compute_s, wait_s, num_samples, step_s)

@@ -5,9 +5,11 @@ a slow link. This module compares the job with its own past, from the same summa
 
 **Only steps with about the same work, or less, are compared.** The *work* of a step is the time for
 which the usual rank computes, times the number of ranks. Longer sequences and larger batches raise
-it. Waits for other ranks or for data do not. The job remembers its best paces: "it has done this
-much work in this time". The *expected* time of a step follows from them in proportion to the work.
-So if most ranks compute more slowly at once, this looks like more work, and is no slowdown.
+it. Waits for other ranks, for data or for a processor do not. The job remembers its best paces: "it
+has done this much work in this time". The *expected* time of a step follows from them in proportion
+to the work. So if most devices lower their clocks at once, this looks like more work, and is no
+slowdown. If only some batches have become longer, all ranks wait for them, and this time is
+expected, too.
 
 Each pace is a median over some steps, so an evaluation or a checkpoint does not change it. But lost
 packets *stall* only some steps, which a median would hide. So a pace also has the mean of the waits
@@ -45,6 +47,9 @@ than its work, for example because longer sequences differ more between the rank
 SMALL_SHARE = 0.1
 """`OTHER_WORK` does not apply if the additional computation is less than this share of the
 additional time. A short computation may take longer after a long wait, when the caches are cold."""
+QUEUED_SHARE = 0.2
+"""Busy processors are the cause if the wait for them is this share of the additional time. Only the
+main thread is measured. The threads of the collectives wait, too, which looks like a slow link."""
 MAX_BEST = 16
 """The number of best paces that the job remembers, each for another amount of work."""
 TEST_S = 5.0
@@ -61,6 +66,10 @@ class JobPace(NamedTuple):
         compute_s, data_s: for how long the usual rank computes, and loads its data.
         link_s: the wait of the rank that waits least. No slower rank explains it.
         num_samples: of all ranks together.
+        least_wait_s: the shortest wait of any rank in any step.
+        uneven_s: how much longer a step takes if some rank has a long batch. A slow rank does not
+            raise this, because it is slow in all steps.
+        queued_s: for how long the usual rank waits for a processor. `compute_s` leaves this out.
     """
 
     step_s: float
@@ -69,6 +78,9 @@ class JobPace(NamedTuple):
     link_s: float
     num_samples: float
     world_size: int
+    least_wait_s: float = 0.0
+    uneven_s: float = 0.0
+    queued_s: float = 0.0
 
     @classmethod
     def of(cls, works: Collection[ev.RankWork]) -> JobPace:
@@ -76,11 +88,14 @@ class JobPace(NamedTuple):
         stall_s = min(work.stall_s for work in works)
         return cls(
             median(work.step_s for work in works) + stall_s,
-            median_low(work.compute_s for work in works),
+            median_low(max(0.0, work.compute_s - work.queued_s) for work in works),
             median_low(work.data_s for work in works),
             min(work.wait_s for work in works) + stall_s,
             sum(work.num_samples for work in works),
             len(works),
+            min(work.least_wait_s for work in works),
+            max(work.excess_s for work in works),
+            median(work.queued_s for work in works),
         )
 
     @property
@@ -94,9 +109,13 @@ class JobPace(NamedTuple):
         more_samples = other.num_samples / self.num_samples if self.num_samples else 1.0
         factor = max(1.0, other.work_s / self.work_s, more_samples)
         is_small = other.compute_s - self.compute_s < SMALL_SHARE * (other.step_s - self.step_s)
-        if more_samples >= OTHER_WORK or (factor >= OTHER_WORK and not is_small):
+        # Longer sequences may cost far more in the loader than in the computation.
+        loads_longer = other.data_s - factor * self.data_s > (CHANGE - 1) * self.step_s
+        is_other = factor >= (CHANGE if loads_longer else OTHER_WORK)
+        if more_samples >= OTHER_WORK or (is_other and not is_small):
             return inf
-        return factor * self.step_s
+        even_s = self.compute_s + self.data_s + self.least_wait_s  # a step in which no rank is late
+        return max(factor * self.step_s, factor * even_s + other.uneven_s)
 
 
 class Delay(Enum):
@@ -104,6 +123,7 @@ class Delay(Enum):
 
     LINKS = "all ranks wait longer for each other, so a link or the network is slow"
     DATA = "the ranks wait longer for their data"
+    PROCESSORS = "the ranks wait longer for a processor, so their machines are busy"
     RANKS = "the other ranks wait for a slow one"
     SIZE = "the job has fewer ranks"
 
@@ -113,7 +133,7 @@ class Slowdown(Struct, frozen=True):
 
     Attributes:
         seen_s: when the first slow pace came.
-        lost_s: the time that it has cost since the last test of the links, up to `PaceWatch.at_s`.
+        lost_s: the time that slow links have cost since their last test, up to `PaceWatch.at_s`.
         began_s: when the steps have become slow, as far as a median tells.
         is_named: it has lasted, or a slow rank explains it. Only then it counts.
         has_line: the user has got a line about it. A slow rank has a line of its own.
@@ -208,8 +228,14 @@ def _with_loss(known: PaceWatch, now_s: float) -> PaceWatch:
     """Add what the last pace has cost since the last look."""
     if known.slowdown is None:
         return known
-    lost_s = known.slowdown.lost_s + known.lost_share * (now_s - known.at_s)
+    lost_s = known.slowdown.lost_s + _lost_to_links_s(known, now_s - known.at_s)
     return replace(known, slowdown=replace(known.slowdown, lost_s=lost_s))
+
+
+def _lost_to_links_s(known: PaceWatch, span_s: float) -> float:
+    """Return how much of a time at the newest pace is lost, if a test of the links may help."""
+    share = known.lost_share
+    return share * span_s if share and _delay(known) is Delay.LINKS else 0.0
 
 
 def _with_best(known: PaceWatch, pace: JobPace, now_s: float, lasting_s: float) -> PaceWatch:
@@ -248,7 +274,7 @@ def _follow(
     factor = SLOW if slowdown is None else CHANGE  # so that it does not end with the first noise
     if pace.step_s < max(factor * expected_s, expected_s + MIN_DIFFERENCE_S):
         return _end_if_lasting(known, replace(change, expected_s=pace.step_s), now_s, lasting_s)
-    slowdown = slowdown or Slowdown(now_s, known.lost_share * age_s, now_s - age_s)
+    slowdown = slowdown or Slowdown(now_s, _lost_to_links_s(known, age_s), now_s - age_s)
     known = replace(known, slowdown=replace(slowdown, normal_s=None))
     if slowdown.is_named:
         return _tell_change(known, change)
@@ -296,6 +322,8 @@ def _delay(known: PaceWatch) -> Delay:
     assert pace is not None
     best, expected_s = known.best_for(pace), known.expected_s(pace)
     scale, half_s = expected_s / best.step_s, (pace.step_s - expected_s) / 2
+    if pace.queued_s - scale * best.queued_s > QUEUED_SHARE * (pace.step_s - expected_s):
+        return Delay.PROCESSORS
     if pace.link_s - scale * best.link_s > half_s:
         return Delay.LINKS
     if pace.world_size < best.world_size:

@@ -62,6 +62,7 @@ class Job:
         link_s: float = 0.05,
         data_s: float = 0.0,
         num_samples: int = 8,
+        queued_s: float = 0.0,
     ) -> None:
         """Make these steps, or those up to a pause. A function gives the time of each rank."""
         for _ in range(num_steps):
@@ -73,7 +74,7 @@ class Job:
             self.now_s, self.step = self.now_s + longest_s + link_s + data_s, self.step + 1
             for rank, summary in enumerate(self.summaries):
                 wait_s = longest_s - times_s[rank] + link_s
-                summary.add(rank, [WorkTimes(data_s, times_s[rank], wait_s, num_samples)])
+                summary.add(rank, [WorkTimes(data_s, times_s[rank], wait_s, num_samples, queued_s)])
                 if works := summary.take(len(ranks), self.now_s):
                     measured = ev.WorkMeasured(f"n{rank}", self.generation, works, self.step)
                     self.ranks = self.ranks.with_summary(measured)
@@ -94,7 +95,14 @@ class Job:
 
 
 @pytest.mark.parametrize(
-    ("change", "delay"), [({"link_s": 1.2}, Delay.LINKS), ({"data_s": 1.15}, Delay.DATA)]
+    ("change", "delay"),
+    [
+        ({"link_s": 1.2}, Delay.LINKS),
+        ({"data_s": 1.15}, Delay.DATA),
+        ({"compute_s": 1.55, "queued_s": 1.15}, Delay.PROCESSORS),
+        ({"compute_s": 0.7, "link_s": 0.9, "queued_s": 0.3}, Delay.PROCESSORS),
+        ({"compute_s": 0.5, "link_s": 1.1, "queued_s": 0.1}, Delay.LINKS),
+    ],
 )
 def test_a_lasting_slowdown_gets_one_line_and_so_does_its_end(change, delay) -> None:
     job = Job()
@@ -125,11 +133,62 @@ def test_more_work_is_no_slowdown(factor: float, link_s: float, has_more_samples
     assert job.events == []
 
 
+def test_longer_sequences_may_take_longer_to_load_and_hide_no_slow_storage() -> None:
+    job = Job()
+    job.train(40, 0.33, data_s=0.13)
+    job.train(100, 0.4, data_s=0.52)
+    assert job.events == []
+    job.train(40, 0.4, data_s=1.0)
+    assert [Delay.DATA.value in line for _, line in job.lines] == [True]
+
+
 def test_longer_sequences_may_differ_between_the_ranks() -> None:
     job, lengths = Job(8, replaces=True), random.Random(0)
     job.train(40)
     job.train(500, lambda rank: lengths.uniform(0.6, 1.8))
     assert job.events == []
+
+
+@pytest.mark.parametrize(("num_ranks", "share"), [(2, 0.4), (3, 0.25), (8, 0.1), (64, 0.02)])
+def test_single_long_batches_are_no_slowdown_and_hide_no_slow_link(num_ranks, share) -> None:
+    job, lengths = Job(num_ranks, replaces=True), random.Random(0)
+    job.train(40)
+    job.train(500, lambda rank: 1.2 if lengths.random() < share else 0.4)
+    assert job.events == []
+    job.train(40, lambda rank: 1.2 if lengths.random() < share else 0.4, link_s=2.0)
+    assert [Delay.LINKS.value in line for _, line in job.lines] == [True]
+
+
+# With 64 nodes, each of them holds a new summary back for up to 32 s, which are 20 steps.
+STEPS_UNTIL_THE_LINE = [(3, 30), (8, 30), (64, 50)]
+
+
+@pytest.mark.parametrize(("num_ranks", "num_steps"), STEPS_UNTIL_THE_LINE)
+@pytest.mark.parametrize("interval", [10, 20])
+def test_an_evaluation_on_all_ranks_hides_no_slow_link(num_ranks, num_steps, interval) -> None:
+    job = Job(num_ranks)
+    for link_s in (0.05, 1.2):
+        for _ in range(100 // interval):
+            job.train(interval - 1, link_s=link_s)
+            job.train(1, 5.0, link_s=link_s)
+    ((step, line),) = job.lines
+    assert 100 < step <= 100 + num_steps and "1600 ms, and the same work has taken 450 ms" in line
+
+
+@pytest.mark.parametrize(("num_ranks", "num_steps"), STEPS_UNTIL_THE_LINE)
+def test_batches_of_all_lengths_hide_no_slow_link(num_ranks: int, num_steps: int) -> None:
+    job, lengths = Job(num_ranks), random.Random(0)
+    for link_s in (0.05, 1.05):
+        job.train(100, lambda rank: lengths.uniform(0.6, 1.8), link_s=link_s)
+    ((step, line),) = job.lines
+    assert 100 < step <= 100 + num_steps and Delay.LINKS.value in line
+
+
+def test_rare_pauses_in_short_steps_hide_no_slow_link() -> None:
+    job, pauses = Job(2), random.Random(0)
+    for link_s in (0.001, 0.011):
+        job.train(1000, lambda rank: 0.05 if pauses.random() < 0.01 else 0.005, link_s=link_s)
+    assert [Delay.LINKS.value in line for _, line in job.lines] == [True]
 
 
 def test_a_slowdown_is_found_at_each_amount_of_work() -> None:
@@ -220,6 +279,15 @@ def test_a_congested_network_is_tested_ever_more_rarely() -> None:
         job.enter(3)
     assert len(job.lines) == 1
     assert len(job.steps_of_doubts()) == len(job.steps_of_doubts(has_stayed=True)) == 4
+
+
+def test_the_loss_to_busy_processors_does_not_pay_for_a_test_of_the_links() -> None:
+    job = Job(replaces=True)
+    job.train(40)
+    job.train(200, 0.7, link_s=0.3, queued_s=0.3)
+    job.train(100, link_s=0.55)  # each step loses 0.5 s, and a test costs 15 s
+    (step,) = job.steps_of_doubts()
+    assert step >= 240 + 30
 
 
 def test_without_the_option_no_link_is_tested() -> None:

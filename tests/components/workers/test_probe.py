@@ -1,0 +1,42 @@
+"""The agent learns from the kernel for how long a rank has waited for a processor."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from resilient.protocol.activity import Activity
+from resilient.protocol.model import Worker
+from resilient.protocol.page import Page, StepTimes
+from resilient_run.workers import diagnostics, probe
+from resilient_run.workers.process import WorkerProcess
+from tests.support.busy import busy_loops
+from tests.support.waiting import wait_until
+
+
+@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="the kernel does not count")
+def test_a_step_has_only_the_waits_for_a_processor_since_the_last_look() -> None:
+    with busy_loops(2) as loops, closing(Page.create("test")) as page:
+        for loop in loops:
+            os.sched_setaffinity(loop.pid, [min(os.sched_getaffinity(0))])
+        pid = loops[0].pid
+        process = WorkerProcess(Worker("n0", 0), None, page, None, None, pid)
+        page.enter(0)
+        page.act(Activity.TRAINING)
+
+        def queued_in(step: int) -> float:
+            page.add_times(StepTimes(step, 0, 10**9, 10**9, 1))
+            page.commit(step)
+            return probe.steps(process, 0, step - 1)[step].queued_s
+
+        assert queued_in(1) == 0, "the set-up does not count"
+        before_s = diagnostics.queued_s(pid)
+        wait_until(lambda: diagnostics.queued_s(pid) > before_s, "a wait for the processor")
+        os.kill(pid, signal.SIGSTOP)
+        os.waitid(os.P_PID, pid, os.WSTOPPED)
+        assert 0 < queued_in(2) <= 2
+        assert queued_in(3) == 0
