@@ -194,6 +194,7 @@ class Agent:
             self._ask_for_copies,
             lambda: self.copies.stored_step,
         )
+        self._summary_step = 0  # that of the newest summary at the last `_note_step`
         self.web = web.Web(
             options,
             self.journal.path,
@@ -834,6 +835,16 @@ class Agent:
             return None
         return StepSeen(ranks["generation"], max(ranks["steps"].values()), min(ages_s))
 
+    def _note_step(self, job: JobState) -> None:
+        """Give the journal the newest step. A leader without ranks takes it from a new summary."""
+        assert self.leading is not None
+        seen, known = self._step_seen(job), self.leading.state.slow_ranks
+        if known and known.step != self._summary_step and job.is_current(known.generation):
+            seen = seen or StepSeen(known.generation, known.step, None)
+            self._summary_step = known.step
+        if seen is not None:
+            self.journal.add_step_if_due(time.monotonic(), seen)
+
     def _tell_slow(self, finding: SlownessReport) -> None:
         known = self.leading.state.slow_ranks if self.leading else None
         step = max(self.pool.newest_step, known.step if known else 0)  # this node may have no rank
@@ -930,8 +941,8 @@ class Agent:
         if self.pool.managed:
             self.console.show(self.describe())
         job = self.leading.job if self.leading is not None else None
-        if job is not None and job.phase is Phase.RUNNING and (seen := self._step_seen(job)):
-            self.journal.add_step_if_due(time.monotonic(), seen)
+        if job is not None and job.phase is Phase.RUNNING:
+            self._note_step(job)
         if self.meeting is None:
             return  # `_run` names the waits before the rendezvous
         if what := self._awaited():

@@ -10,6 +10,7 @@ import os
 import sys
 from collections import deque
 from collections.abc import Mapping
+from concurrent import futures
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -41,11 +42,12 @@ from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.outages.origin import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.decisions.updates import OTHER_CODE
+from resilient_run.health.threads import in_thread
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.history import History
 from resilient_run.report.journal import Record, read_journal
-from resilient_run.report.summary import Recovery, Summarizer, summarize
+from resilient_run.report.summary import Recovery, Summarizer, Summary, summarize
 from resilient_run.report.text import (
     counted,
     duration,
@@ -58,6 +60,8 @@ from resilient_run.report.text import (
 
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.NameLinks, ev.SkipSteps)
+HISTORY_S = 5.0
+"""The end of a job waits so long for the journals of other leaders and starts."""
 _SILENT_KILL_REASONS = (
     "the job has ended",
     UNVERIFIED,
@@ -436,10 +440,7 @@ class Console:
         if outcome is Outcome.DONE:  # the job may have made no step after its last error
             self._show_traceback()
         try:
-            if journal.unwritten:  # the disk is full, so a part of the journal is only here
-                summary = summarize(read_journal(journal.path, journal.unwritten))
-            else:
-                summary = History(journal.path, ends_here=True).read()
+            summary = _summary_of(journal)
             if summary.journal.header.config.max_nodes == 1:  # each finding had its line
                 summary = replace(summary, health=())
             if written_step > (summary.persisted_step or 0):
@@ -448,6 +449,17 @@ class Console:
         except ConfigError as error:
             text = str(error)
         self._write(f"{text}\n{PROGRAM}: journal: {journal.path}")
+
+
+def _summary_of(journal: JournalWriter) -> Summary:
+    """Return the history of the training, or only this journal if the storage is too slow."""
+    if journal.unwritten:  # the disk is full, so a part of the journal is only here
+        return summarize(read_journal(journal.path, journal.unwritten))
+    try:
+        return in_thread(lambda: History(journal.path, ends_here=True).read()).result(HISTORY_S)
+    except futures.TimeoutError:
+        missing = "the other journals, which took too long to read: run `resilient report`"
+        return replace(summarize(read_journal(journal.path)), missing=(missing,))
 
 
 def _in_last_row(text: str, num_rows: int, num_scrolled: int) -> str:

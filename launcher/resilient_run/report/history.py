@@ -42,7 +42,7 @@ _TAKES_OVER, _PUBLISHES, _ANNOUNCES = (
 )
 
 
-@dataclass
+@dataclass(eq=False)
 class _Term:
     """The records of one leader.
 
@@ -185,8 +185,10 @@ def _terms_of_training(path: str, header: Header, ends_here: bool) -> list[_Term
     found = _of_same_start(newest, terms)
     if ends_here:
         del found[found.index(newest) + 1 :]
-    while before := _term_before(found[0], [term for term in terms if term not in found]):
-        found[:0] = [term for term in _of_same_start(before, terms) if term not in found]
+    rest = [term for term in terms if term not in found]
+    while before := _term_before(found[0], rest):
+        found[:0] = earlier = _of_same_start(before, rest)
+        rest = [term for term in rest if term not in earlier]
     return found
 
 

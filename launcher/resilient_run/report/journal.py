@@ -97,14 +97,15 @@ class InBucket(Message, frozen=True):
 
 
 class StepSeen(Message, frozen=True):
-    """The ranks of the leader's node have committed this many steps. No decision depends on it.
+    """The ranks have committed this many steps. No decision depends on it.
 
-    age_s: how long ago they have committed the last one.
+    age_s: how long ago they have committed the last one. None: the leader's node has no ranks, so
+        it knows the steps only from the rare summaries of other nodes.
     """
 
     generation: int
     step: int
-    age_s: float
+    age_s: float | None
 
 
 class GaveUp(Message, frozen=True):

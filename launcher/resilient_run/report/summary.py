@@ -441,6 +441,7 @@ class Summarizer:
         self.sites: dict[str, Site] = {}  # by node
         self.present: set[str] = set()
         self.barred: set[Site] = set()
+        self.judged: set[str] = set()  # the nodes that this start has excluded
         self.asked: dict[str, str] = {}  # why these nodes should leave
         self.doubts_links = False  # the next pause searches for a slow link
         self.gaps: list[tuple[str, float, str]] = []  # the words before and after a time
@@ -455,15 +456,23 @@ class Summarizer:
         if self.outcome is Outcome.DONE:  # nobody has waited for this start
             self.finished_s = self.ended_s
         else:
-            stop = self._reopen() or self._begin(self.ended_s)
+            stop = self._reopen()
+            if stop is not None and stop.has_faults and self.outcome is Outcome.DRAINED:
+                # The wait for this start is the cost of the stop, and not that of a machine.
+                stop.notes.append("the job was stopped before its next step")
+                self._close(self.ended_s)
+            stop = self.open or self._begin(self.ended_s)
             stop.is_new_start, stop.reason, stop.first_step = True, self._why_ended(), None
             stop.step, stop.next_generation = max(stop.step, self.step), -1
+            stop.is_repetition = False
             stop.collecting_s, stop.started_s = max(now_s, self.last_s), None
         self.last_step = self.num_steps if self.outcome in (Outcome.DONE, Outcome.DRAINED) else None
         self.num_starts, self.generation, self.num_steps = self.num_starts + 1, -1, 0
         self.persisted_step, self.doubted_step, self.skips = None, 0, []
+        machines = self._machines()
         self.killed, self.excluded, self.present, self.asked = set(), set(), set(), {}
-        self.phase = ""
+        self.barred -= {site for site, state in machines.items() if state != "excluded"}
+        self.phase, self.judged = "", set()
         self._forget_end()
 
     def _why_ended(self) -> str:
@@ -595,6 +604,7 @@ class Summarizer:
             case ev.JudgeNode(node, standing):
                 if standing is NodeStanding.EXCLUDED:
                     self.barred.update(self._sites_of([node]))
+                    self.judged.add(node)
                 plans = filter(None, (attempt.plan for attempt in stop.attempts))
                 if any(node in plan.nodes for plan in plans):
                     stop.blamed.add(node)
@@ -613,7 +623,8 @@ class Summarizer:
             self.sites[node]: "has ranks" if node in ranked else "stands by"
             for node in self.present
         }
-        return states | dict.fromkeys(self.barred, "excluded")
+        repaired = {self.sites[node] for node in self.present.intersection(ranked) - self.judged}
+        return states | dict.fromkeys(self.barred - repaired, "excluded")
 
     # ------------------------------------------------------------ progress
 
@@ -709,7 +720,9 @@ class Summarizer:
     def _see_step(self, seen: StepSeen, now_s: float) -> None:
         if self.open is None and self.ended_s is None and seen.generation == self.generation:
             self.last_s = max(self.last_s, now_s)
-            if self.first_step is not None:
+            if self.first_step is not None and seen.age_s is None:
+                self.pace.reach(now_s, seen.step)
+            elif self.first_step is not None and seen.age_s is not None:
                 self.stepped_s = max(now_s - seen.age_s, self.first_step[0])
                 self.pace.reach(self.stepped_s, seen.step)
             self._reach(seen.step)
@@ -793,11 +806,15 @@ class Summarizer:
             self.idle_s += now_s - self.finished_s
         self.last_step = self.finished_s = None
 
-    def _enter(self, plan: Plan, now_s: float) -> None:
+    def _mark_standstill(self) -> None:
+        """Give the pace the steps up to the open standstill, if the leader has not seen them."""
         if self.open is not None and self.stepped_s is None:
             known = (fault.began_s for fault in self.open.attempts[0].faults)
             left_s = min([self.open.first_seen_s, *filter(None, known)])
             self.pace.reach(left_s, self.open.step)
+
+    def _enter(self, plan: Plan, now_s: float) -> None:
+        self._mark_standstill()
         self.pace.resume(now_s, plan.resume_point.step)
         self.stepped_s = None
         self._note_generation(plan, now_s)
@@ -872,6 +889,7 @@ class Summarizer:
             self._count_slowdown(now_s)
             self.cut_off = self.open
             if self.open is not None:
+                self._mark_standstill()
                 self._close(None)
             else:
                 self.pace.reach(now_s, self.step)
@@ -915,6 +933,7 @@ class Summarizer:
         return replace(
             stop,
             step_s=self.usual_step_s or 0.0,
+            is_repetition=stop.is_repetition and not (left or came),
             reason=next(asked, opened.reason),
             evidence=opened.evidence if is_unexplained else "",
             sites=sites,

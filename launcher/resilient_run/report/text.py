@@ -118,9 +118,7 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += _incident_lines(summary, incidents)
     lines += _machine_lines(machines_of(summary, incidents))
     lines += _pace_lines(summary, incidents)
-    if runs := [its for its in summary.scale_ups if its.is_repetition]:
-        num_steps, time_s = len({its.step for its in runs}), sum(its.total_s or 0 for its in runs)
-        lines.append(f"steps computed again to verify them: {num_steps}, in {duration(time_s)}")
+    lines += _verification_lines(summary)
     lines += _mesh_lines(summary.meshes)
     lines += [
         f"service {name}: {duration(use.waited_s)} in {counted(use.num_waits, 'wait')}, "
@@ -138,6 +136,13 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
         lines.append("no step was saved, because the job has no --checkpoint-dir")
     return lines
+
+
+def _verification_lines(summary: Summary) -> list[str]:
+    runs = [stop for stop in summary.scale_ups if stop.is_repetition]
+    num_steps, time_s = len({run.step for run in runs}), sum(run.total_s or 0 for run in runs)
+    line = f"steps computed again to verify them: {num_steps}, in {duration(time_s)}"
+    return [line] if runs else []
 
 
 def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
@@ -519,8 +524,9 @@ def _pace_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str]:
     places = {int(PACE_COLUMNS * (one.began_s - marks[0][0]) / whole_s) for one in incidents}
     axis = "".join("^" if column in places else "-" for column in range(PACE_COLUMNS))
     first, last = (time_of_day(summary.unix_s(at_s)) for at_s, _ in (marks[0], marks[-1]))
+    most = float(f"{60 * max(paces):.3g}")
     return [
-        f"pace, from 0 to {60 * max(paces):.3g} steps a minute (^: an incident begins):",
+        f"pace, from 0 to {most:,g} steps a minute (^: an incident begins):",
         *(f"  |{row}".rstrip() for row in rows),
         f"  +{axis}",
         f"   {first}{last.rjust(PACE_COLUMNS - len(first))}",

@@ -9,7 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import Config, Outcome, Status, WorkerReport
+from resilient.protocol.anomalies import FirstResult
+from resilient.protocol.model import Config, ErrorInfo, NodeStanding, Outcome, Status, WorkerReport
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import failover
 from resilient_run.report import history
@@ -73,6 +74,25 @@ def test_a_stop_and_a_kill_cost_the_time_until_the_next_step(tmp_path: Path) -> 
     assert killed[:3] == ("80", "-", f"{82 + 20 * 0.5:.2f} s") and "was killed" in killed.cause
     assert killed.remedy == "the job was started again; 20 steps repeated, from step 60 on"
     assert text.startswith("running: 61 steps in 201.0 s") and "missing:" not in text
+
+
+def test_a_stop_in_a_recovery_is_not_the_cost_of_its_machine(tmp_path: Path) -> None:
+    job = start(tmp_path, "first", 1000.0, step=0)
+    job.fail(20.0, 0, 50, "builtins.ValueError")
+    job.enter(20.0, joined_s=20.0, restored_s=20.0)
+    stop(job, 30.0, step=50)
+    failed, stopped = incident_rows(text_of(start(tmp_path, "last", 1100.0, step=50)))
+    assert (failed.machine, failed.cost) == ("a", "11.00 s") and "ValueError" in failed.cause
+    assert (stopped.machine, stopped.cost) == ("-", "71.00 s") and "signal 15" in stopped.cause
+
+
+def test_a_leader_without_ranks_has_a_pace(tmp_path: Path) -> None:
+    job = start(tmp_path, "first", 1000.0, step=0)
+    append(job, 12.0, StepSeen(0, 21, None))
+    reader = History(str(job.path))
+    assert reader.read().pace.marks[-1] == (12.0, 21)
+    stop(job, 30.0, step=50)
+    assert (30.0, 50) in reader.read().pace.marks
 
 
 def test_the_steps_after_the_last_record_of_a_killed_start_are_not_lost(tmp_path: Path) -> None:
@@ -175,3 +195,22 @@ def test_a_follower_finds_the_history_and_only_new_lines_are_decoded(
     monkeypatch.setattr(history, "parse_record", lambda text: decoded.append(text) or parse(text))
     append(new, 170.0, StepSeen(1, 85, 0.0))
     assert (reader.read().num_steps, len(decoded)) == (85, 1)
+
+
+def test_a_kill_during_a_check_is_an_incident(tmp_path: Path) -> None:
+    killed = start(tmp_path, "killed", 1000.0, step=0)
+    error = ErrorInfo("", "", first_result=FirstResult(9, (1, 1, 1), 0))
+    killed.feed(10.0, ev.WorkerFailed(killed.worker(0), 0, 9, error, False, ()))
+    text = text_of(start(tmp_path, "last", 8200.0, step=5))
+    assert ["was killed" in row.cause for row in incident_rows(text)] == [True]
+    assert "computed again" not in text
+
+
+def test_a_machine_is_excluded_until_a_later_start_trains_on_it(tmp_path: Path) -> None:
+    first = start(tmp_path, "first", 1000.0, step=0)
+    verdict = ev.JudgeNode(first.worker(0).node, NodeStanding.EXCLUDED, "it is broken")
+    with first.path.open("ab") as file:
+        file.write(line(Record(3.0, ev.PaceMeasured(0.5), first.state.phase, (verdict,))))
+    assert [*History(str(first.path)).read().machines.values()] == ["excluded"]
+    last = start(tmp_path, "last", 1100.0, step=1)
+    assert [*History(str(last.path)).read().machines.values()] == ["has ranks"]
