@@ -8,7 +8,8 @@ compute this step once more, and the result shows which rank was wrong.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from resilient.protocol.model import Mismatch
 
@@ -51,16 +52,49 @@ def is_caused_by_script(mismatch: Mismatch, earlier: Mismatch | None) -> bool:
     )
 
 
-def outvoted(results: Mapping[int, object]) -> list[int]:
-    """Return the ranks whose result for the same inputs is not that of the majority. Without a
-    majority, these are all."""
-    values = list(results.values())
-    return [rank for rank, its in results.items() if 2 * values.count(its) <= len(values)]
+class PartnerVerdict(NamedTuple):
+    """The conclusion from the results of all partners; see repetition.py.
+
+    Attributes:
+        ranks: those that no majority of the devices supports.
+        has_half: among the ranks that hold the same part of the model, at least half agree.
+    """
+
+    ranks: frozenset[int]
+    has_half: bool
 
 
-def are_few(replicas: Collection[int], num_replicas: int) -> bool:
-    """Return whether so few replicas were outvoted that their devices are the likely cause."""
-    return 2 * len(replicas) < num_replicas
+def judge_partners(batches: Sequence[Sequence[Sequence[int]]], num_replicas: int) -> PartnerVerdict:
+    """Return which ranks have computed wrongly.
+
+    Two devices with the same mistake could outvote a healthy one for one batch. So ranks that agree
+    for any batch form a *camp*, and only the votes of a camp with most replicas count.
+
+    Args:
+        batches: for each batch, the ranks that have computed it, in groups with equal results.
+    """
+    camp_of = {rank: {rank} for groups in batches for group in groups for rank in group}
+    for group in (group for groups in batches for group in groups):
+        largest = max((camp_of[rank] for rank in group), key=len)
+        for rank in group:
+            if (camp := camp_of[rank]) is not largest:
+                largest |= camp
+                camp_of.update(dict.fromkeys(camp, largest))
+    wrong = {rank for rank, camp in camp_of.items() if 2 * len(camp) <= num_replicas}
+    outvoted: set[int] = set()
+    for groups in batches:
+        voters = [set(group) - wrong for group in groups]
+        outvoted.update(*(its for its in voters if 2 * len(its) <= sum(map(len, voters))))
+    # A sum of the script over all ranks can round differently in one run. Each rank of a camp is
+    # then outvoted once, which no bad devices explain. With two replicas, one bad device does.
+    unsound = outvoted if num_replicas > 2 else set()
+    sound = (camp - unsound for camp in _distinct(camp_of.values()))
+    num_halves = sum(2 * len(camp) >= num_replicas for camp in sound)
+    return PartnerVerdict(frozenset(wrong | outvoted), num_halves * num_replicas >= len(camp_of))
+
+
+def _distinct(camps: Iterable[set[int]]) -> Iterable[set[int]]:
+    return {id(camp): camp for camp in camps}.values()
 
 
 def _differing_ranks(right: int, checksums: tuple[int, ...]) -> tuple[int, ...]:

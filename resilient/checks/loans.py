@@ -1,13 +1,14 @@
 """The inputs of a step, which a rank lends to another device (`--verify-every`).
 
 A *loan* has all that the loop has got from its protected loaders in one step: the batches, their
-weights, and the states of the global generators at these moments. A rank records it in one run of
-the step. In a later run, the loop of its *partner* gets these inputs in place of its own ones.
-So the ranks exchange no message within a step, and any loader can take part.
+weights, and the states of the global and the protected generators at these moments. A rank records
+it in one run of the step. In a later run, the loop of its *partner* gets these inputs in place of
+its own ones. So the ranks exchange no message within a step, and any loader can take part.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -22,35 +23,40 @@ from resilient.state.encoding import (
     tensor_of_node,
     unpack,
 )
-from resilient.state.objects.values import Converter
+from resilient.state.objects.values import Converter, dump, load, read_generator, write_generator
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.state.snapshot import on_device
 
+_MAX_SPAN = 4
+"""A view that spans more than so many times its elements is sent as a dense tensor."""
 
-class Delivery(msgspec.Struct, frozen=True, array_like=True):
+
+class StepInput(msgspec.Struct, frozen=True, array_like=True):
     """The things that the loop has got at one moment.
 
     Attributes:
         loader: the name of the loader in `job.protect`.
+        generators: see `read_generators`.
         numbers: the weights of a batch, or those of a backward pass.
         batch: b"" if a backward pass has begun.
     """
 
     loader: str
-    generators: Generators
+    generators: bytes
     numbers: tuple[float, ...]
     batch: bytes = b""
 
 
-class Recording:
+class OwnInputs:
     """Notes the inputs of a step, and changes none. It keeps one step's batches in host memory.
 
     Attributes:
         problem: why no other rank could use them, or "".
     """
 
-    def __init__(self) -> None:
-        self.deliveries: list[Delivery] = []
+    def __init__(self, generators: Mapping[str, Any]) -> None:
+        self._generators = generators
+        self.deliveries: list[StepInput] = []
         self.problem = ""
         self._converter = Converter()
 
@@ -61,30 +67,31 @@ class Recording:
         except ConfigError as error:
             what = str(error).partition(" cannot ")[0].partition(", which")[0]
             data, self.problem = b"", f"a batch of {loader} cannot be sent to another rank: {what}"
-        self.deliveries.append(Delivery(loader, RandomState().read(), numbers, data))
+        self.deliveries.append(StepInput(loader, read_generators(self._generators), numbers, data))
         return numbers, *batch
 
     def take_back(self, loader: str) -> None:
         """Forget the batches of this loader, because the script has only looked at them."""
         self.deliveries = [its for its in self.deliveries if its.loader != loader]
 
-    def problem_with(self, others: list[Delivery]) -> str:
+    def problem_with(self, others: list[StepInput]) -> str:
         """Return why the loop of this rank could not use the inputs of another one, or ""."""
         if [its.loader for its in others] != [its.loader for its in self.deliveries]:
             return "the ranks have taken different numbers of batches in this step"
         return ""
 
 
-class Replay:
+class BorrowedInputs:
     """Gives the loop the inputs of another rank.
 
     Attributes:
         is_exact: the loop has asked for each of them once, and for nothing else.
     """
 
-    def __init__(self, deliveries: list[Delivery]) -> None:
+    def __init__(self, deliveries: list[StepInput], generators: Mapping[str, Any]) -> None:
+        self._generators = generators
         self._deliveries, self._given = deliveries, list[str]()
-        self._own: Generators | None = None
+        self._own = b""  # the states of the generators before the first delivery
         self._converter = Converter()
 
     @property
@@ -102,9 +109,9 @@ class Replay:
         self._given.append(loader)
         if index >= len(of_loader):
             return numbers, *batch
-        other, generators = of_loader[index], RandomState()
-        self._own = self._own or generators.read()
-        generators.write(other.generators)
+        other = of_loader[index]
+        self._own = self._own or read_generators(self._generators)
+        _write_generators(self._generators, other.generators)
         if not batch:
             return (other.numbers,)
         self._converter.to_plain(batch, "batch")  # it creates only the classes that it has seen
@@ -113,18 +120,42 @@ class Replay:
     def take_back(self, loader: str) -> None:
         """Begin again with this loader, because the script has only looked at its batches."""
         self._given = [its for its in self._given if its != loader]
-        if self._own is not None and not self._given:
-            RandomState().write(self._own)
-            self._own = None
+        if self._own and not self._given:
+            _write_generators(self._generators, self._own)
+            self._own = b""
+
+
+def read_generators(protected: Mapping[str, Any]) -> bytes:
+    """Return the states of the global generators, and of these ones by their paths."""
+    states = {path: read_generator(its)[1] for path, its in protected.items()}
+    return dump((tuple(RandomState().read()), states), "generators")
+
+
+def _write_generators(protected: Mapping[str, Any], data: bytes) -> None:
+    of_process, states = load(data)
+    RandomState().write(Generators(*of_process))
+    for path in protected.keys() & states.keys():
+        write_generator(protected[path], states[path])
 
 
 def _dump(plain: Any) -> bytes:
-    """Return a batch as bytes. The strides are kept, because they can choose the kernel."""
+    """Return a batch as bytes. The strides are kept, because they can choose the kernel.
+
+    Raises:
+        ConfigError: it has a value that another rank could not get as it is.
+    """
     tensors: list[Any] = []
 
-    def put(_: str, tensor: Tensor) -> str:
-        strides = () if 0 in tensor.stride() else tensor.stride()
-        tensors.append([node_of_tensor(tensor), [*strides]])
+    def put(path: str, tensor: Tensor) -> str:
+        if type(tensor) is not Tensor:
+            raise ConfigError(f"{path} is a {type(tensor).__name__}")
+        span = sum(
+            step * (size - 1) for size, step in zip(tensor.shape, tensor.stride(), strict=True)
+        )
+        is_compact = 0 not in tensor.stride() and span < _MAX_SPAN * tensor.numel()
+        tensors.append(
+            [node_of_tensor(tensor), [*tensor.stride()] * is_compact, tensor.requires_grad]
+        )
         return str(len(tensors) - 1)
 
     return encode([pack(plain, "batch", put), tensors])
@@ -134,10 +165,10 @@ def _load(data: bytes) -> Any:
     node, tensors = decode(data)
 
     def get(key: str, kind: str) -> Tensor:
-        content, strides = tensors[int(key)]
+        content, strides, requires_grad = tensors[int(key)]
         tensor = on_device(tensor_of_node(content), kind)
-        if not strides or tuple(strides) == tensor.stride():
-            return tensor
-        return tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
+        if strides and tuple(strides) != tensor.stride():
+            tensor = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
+        return tensor.requires_grad_(requires_grad)
 
     return unpack(node, get)

@@ -9,10 +9,10 @@ function just before the optimizer, when their state is still unchanged. A check
     SECOND_PARTNER   those of a third replica   the same, but only after a difference
     LAST             its own inputs             the averaged gradients with those of the first run
 
-The partners find a device that always makes the same mistake, and two of three devices outvote the
-third one. They compare the gradients from before the average, because their average adds the same
-numbers in another order. The last run also covers the average, and needs no other replica. The
-leader keeps its checksum, because a process may be replaced between two runs.
+The partners find a device that always makes the same mistake, and the majority outvotes it
+(corruption.py). They compare the gradients from before the average, because their average adds the
+same numbers in another order. The last run also covers the average, and needs no other replica. A
+process may be replaced between two runs. So the leader keeps the checksum, and a loan is a file.
 
 A script can have gradients that depend on the rank in other ways. Then most replicas disagree, and
 no device is blamed. If it has them only on a few ranks, the leader finds this out when it moves
@@ -21,19 +21,23 @@ these ranks (decisions/job/anomalies.py). In both cases, the job goes on without
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import msgspec
 import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from resilient.checks.corruption import are_few, outvoted
-from resilient.checks.loans import Delivery, Recording, Replay
+from resilient.checks.corruption import judge_partners
+from resilient.checks.loans import BorrowedInputs, OwnInputs, StepInput, read_generators
 from resilient.devices.generation import GenerationContext
-from resilient.protocol.anomalies import FirstResult, NextRun, WrongStep
-from resilient.protocol.ranks import describe, from_ranks, from_spans, spans
+from resilient.errors import CheckpointCorrupt
+from resilient.protocol.anomalies import FirstResult, NextRun, Partners, WrongStep
+from resilient.protocol.ranks import describe, from_ranks, spans
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksum, checksums_of, digest_of
 from resilient.state.gather import add_words, gather, gather_merged, maxima, pass_on, reduce_words
@@ -42,8 +46,12 @@ from resilient.stderr import say
 
 NO_LOADER = "the batches do not come from a protected job.loader()"
 _RANK_BOUND = (
-    "the gradients of a rank depend on more than its protected batches and the global generators, "
-    "as with SyncBatchNorm, experts or a generator of the script"
+    "the gradients of a rank depend on more than its protected batches and generators, as with "
+    "SyncBatchNorm or experts"
+)
+_OTHER_DRAWS = (
+    "some ranks have drawn further random numbers in a verified step, as an evaluation on rank 0 "
+    "can do"
 )
 
 
@@ -53,11 +61,13 @@ class _Run(NamedTuple):
     Attributes:
         local: of each gradient that it has computed, in the order of the backward passes.
         final: of the gradients that the optimizer would get.
+        drawn: of the states of the generators at the end of the run.
     """
 
     rank: int
     local: dict[str, list[int]]
     final: dict[str, int]
+    drawn: int = 0
 
 
 class _Comparison(NamedTuple):
@@ -71,6 +81,27 @@ class _Comparison(NamedTuple):
     final: str
 
 
+class Place(NamedTuple):
+    """The surroundings of the checks in one call of the train function.
+
+    Attributes:
+        directory: a temporary one that the workers of this node share.
+        generators: returns the random number generators in the protected objects, by path.
+    """
+
+    context: GenerationContext
+    device: torch.device
+    directory: str
+    generators: Callable[[], Mapping[str, Any]] = dict
+
+    @property
+    def loan_path(self) -> Path:
+        return Path(self.directory, f"loan-{self.context.rank}")
+
+    def checksum_of_generators(self) -> int:
+        return digest_of(read_generators(self.generators()))
+
+
 class _Loan(msgspec.Struct, frozen=True, array_like=True):
     """The inputs of one rank on their way from partner to partner.
 
@@ -79,7 +110,7 @@ class _Loan(msgspec.Struct, frozen=True, array_like=True):
         hardware: see `_hardware_of`.
     """
 
-    deliveries: list[Delivery]
+    deliveries: list[StepInput]
     runs: list[_Run]
     hardware: str
 
@@ -92,45 +123,45 @@ class Repetitions:
     """
 
     def __init__(self) -> None:
-        self.inputs: Recording | Replay | None = None
+        self.inputs: OwnInputs | BorrowedInputs | None = None
         self._local: dict[str, list[int]] = {}
         self._first_runs: dict[tuple[int, int], _Run] = {}  # the newest, by step and checksum
-        self._loans: dict[tuple[FirstResult, int], _Loan] = {}  # the newest, by run and rank
         self._loan: _Loan | None = None  # that of the step in progress
-        self._has_agreed = self._is_rank_bound = False  # what the partners have found so far
         self._named: set[str] = set()
 
-    def begin_step(self, context: GenerationContext, step: int, *, is_repeated: bool) -> None:
-        """Prepare for the next step. A loan serves only once, so that a fault that the inputs of
-        another rank cause cannot come again."""
+    def begin_step(self, place: Place, step: int, *, is_repeated: bool) -> None:
+        """Prepare for the next step."""
         self._local, self.inputs, self._loan = {}, None, None
         if not is_repeated:
             return
-        if (first := _first_result_of(context, step)) is None:
-            self.inputs = None if self._obstacle(context) else Recording()
-        elif (loan := self._loans.pop((first, context.rank), None)) is not None:
-            self.inputs, self._loan = Replay(loan.deliveries), loan
+        if (first := _first_result_of(place.context, step)) is None:
+            self.inputs = None if _obstacle(place) else OwnInputs(place.generators())
+        elif first.then is NextRun.LAST:
+            place.loan_path.unlink(missing_ok=True)
+        elif (loan := _read_loan(place, first)) is not None:
+            self.inputs, self._loan = BorrowedInputs(loan.deliveries, place.generators()), loan
 
     def see_gradient(self, name: str, gradient: Tensor) -> None:
         """Note a gradient of this rank before it is averaged. This waits for the device."""
         self._local.setdefault(name, []).append(checksum(gradient))
 
     def compare(
-        self, step: int, gradients: Tensors, context: GenerationContext, device: torch.device
+        self, step: int, gradients: Tensors, place: Place
     ) -> FirstResult | WrongStep | None:
         """Return why the ranks must leave the generation, or None if they may go on. Collective."""
+        context = place.context
         first = _first_result_of(context, step)
         if first is not None and first.then is not NextRun.LAST:
-            return self._compare_with_owner(first, context)
+            return self._compare_with_owner(first, place)
         # A scaler or the script may skip the optimizer. The step must still test the device.
         own = {name: digest_of(encode(its)) for name, its in self._local.items()}
         run = _Run(context.rank, self._local, checksums_of(gradients) or own)
         of_all = _checksum_of_all(run, context)
         if first is None:
             self._first_runs = {(step, of_all): run}
-            return self._lend(FirstResult(step, context.sizes, of_all), run, context, device)
+            return self._lend(FirstResult(step, context.sizes, of_all), run, place)
         if of_all == first.checksum:
-            return self._conclude(first, context)
+            return self._conclude(first, place)
         reports = _exchange(run, self._first_runs.get((step, first.checksum), run), context)
         wrong = {rank: its.local for rank, its in enumerate(reports) if its.local}
         wrong = wrong or {rank: its.final for rank, its in enumerate(reports) if its.final}
@@ -141,119 +172,160 @@ class Repetitions:
         """Return how the check goes on, if the inputs of another rank may have caused this error of
         the script. Otherwise the error comes again in the last run."""
         first = context.resume_point.precautions.first_result
-        if first is None or not isinstance(self.inputs, Replay):
+        if first is None or not isinstance(self.inputs, BorrowedInputs):
             return None
         problem = f"the script has raised {type(error).__name__} with the batch of another rank"
         return replace(first, then=NextRun.LAST, problem=problem)
 
-    def name_limit(self, problem: str, context: GenerationContext) -> None:
+    def name_limit(self, problem: str, place: Place) -> None:
         """Say once on rank 0 why a check has no partners. `problem` may be empty."""
-        problem = self._obstacle(context) or problem
-        if problem and problem not in self._named and not context.rank:
+        first = place.context.resume_point.precautions.first_result
+        if first is not None and first.partners is Partners.RANK_BOUND:
+            problem = first.problem
+            self._named.add(_RANK_BOUND)  # this line says the same in more words
+        problem = problem or _obstacle(place)
+        if problem and problem not in self._named and not place.context.rank:
             self._named.add(problem)
             say(
                 "--verify-every repeats the step only on the same device, and so misses a device "
                 f"that always makes the same mistake. The reason is that {problem}"
             )
 
-    def _obstacle(self, context: GenerationContext) -> str:
-        """Return why all ranks know in advance that there are no partners, or ""."""
-        if not context.has_peers or context.replica[1] == 1:
-            return "the job has only one replica, so no other device has the same parameters"
-        return _RANK_BOUND * context.resume_point.precautions.is_rank_bound
-
     # ------------------------------------------------------------ the runs of the partners
 
-    def _lend(
-        self, result: FirstResult, run: _Run, context: GenerationContext, device: torch.device
-    ) -> FirstResult:
+    def _lend(self, result: FirstResult, run: _Run, place: Place) -> FirstResult:
         """Send the inputs of the first run to the partner, if all ranks can do so. Collective."""
-        if not isinstance(recording := self.inputs, Recording):
+        if not isinstance(recording := self.inputs, OwnInputs):
             return result
-        is_bound, has_gradients = reduce_words([self._is_rank_bound, bool(run.local)], maxima, None)
-        if is_bound or not has_gradients:
-            unseen = "the step has given no parameter of a protected module a gradient"
-            return replace(result, problem=_RANK_BOUND if is_bound else unseen)
-        hardware = _hardware_of(device)
-        loan = _pass_to_partner(_Loan(recording.deliveries, [run], hardware), context)
+        if not reduce_words([bool(run.local)], maxima, None)[0]:
+            unseen = f"step {result.step} has given no parameter of a protected module a gradient"
+            return replace(result, problem=unseen)
+        hardware = _hardware_of(place.device)
+        run = run._replace(drawn=place.checksum_of_generators())
+        loan = _pass_loan(_Loan(recording.deliveries, [run], hardware), 1, place.context)
         problem = recording.problem or recording.problem_with(loan.deliveries)
         if loan.hardware != hardware:
-            problem = "the devices are not of one type: " + ", ".join(
-                sorted([hardware, loan.hardware])
-            )
+            kinds = ", ".join(sorted([hardware, loan.hardware]))
+            problem = f"the devices are not of one type: {kinds}"
         if not recording.deliveries:
             problem = NO_LOADER
-        return self._keep(loan, replace(result, then=NextRun.FIRST_PARTNER), context, problem)
+        return _keep_loan(loan, replace(result, then=NextRun.FIRST_PARTNER), place, problem)
 
-    def _keep(
-        self, loan: _Loan, result: FirstResult, context: GenerationContext, problem: str = ""
-    ) -> FirstResult:
-        """Keep a loan for the next run, unless any rank has a problem with its own. Collective.
-
-        The first rank that returns ends the generation. All have their loans by then.
-        """
-        self._loans = {(result, context.rank): loan}
-        if problem := _any_of(problem):
-            self._loans = {}
-            return replace(result, then=NextRun.LAST, problem=problem)
-        return result
-
-    def _compare_with_owner(
-        self, first: FirstResult, context: GenerationContext
-    ) -> FirstResult | WrongStep:
+    def _compare_with_owner(self, first: FirstResult, place: Place) -> FirstResult | WrongStep:
         """Compare the gradients for the inputs of other ranks with those before. Collective."""
-        loan, last, problem = self._loan, replace(first, then=NextRun.LAST), ""
+        context, loan, problem = place.context, self._loan, ""
+        last, num_replicas = replace(first, then=NextRun.LAST), context.replica[1]
         if loan is None:
-            problem = f"a fault has interrupted the check of step {first.step}"
-        elif isinstance(self.inputs, Replay) and not self.inputs.is_exact:
+            problem = f"ranks have moved during the check of step {first.step}"
+        elif isinstance(self.inputs, BorrowedInputs) and not self.inputs.is_exact:
             problem = "the loop has asked for other batches when it repeated the step"
         if (problem := _any_of(problem)) or loan is None:
             return replace(last, problem=problem)
-        runs = [*loan.runs, _Run(context.rank, self._local, {})]
-        dissent = outvoted({its.rank: its.local for its in runs})
-        if not reduce_words([bool(dissent)], maxima, None)[0]:
-            self._has_agreed = True
-            return last
-        if first.then is NextRun.FIRST_PARTNER and context.replica[1] > 2:
-            loan = _pass_to_partner(replace(loan, runs=runs), context)
-            return self._keep(loan, replace(first, then=NextRun.SECOND_PARTNER), context)
-        name = max(_first_difference(runs[0].local, its.local) for its in runs)
-        votes = [
-            decode(its, tuple[list[int], str]) for its in gather(encode([dissent, name]), None)
-        ]
-        ranks = {rank for named, _ in votes for rank in named}
-        if not are_few({context.replica_of(rank) for rank in ranks}, context.replica[1]):
-            return replace(last, disputed=spans(from_ranks(ranks)))
-        name = next((name for named, name in votes if min(ranks) in named), "")
-        tensor = f"the gradient of {name}" if name else "a gradient"
-        return WrongStep(
-            first.step, spans(from_ranks(ranks)), tensor, is_finite=True, is_outvoted=True
-        )
+        runs = [*loan.runs, _Run(context.rank, self._local, {}, place.checksum_of_generators())]
+        groups = _by_result(runs)
+        differs, has_drawn_alike = len(groups) > 1, len({run.drawn for run in runs}) == 1
+        words = reduce_words([differs, differs and has_drawn_alike], maxima, None)
+        has_difference, has_fair_difference = words
+        if not has_difference:
+            return replace(last, partners=Partners.AGREED)
+        if not has_fair_difference and first.then is NextRun.FIRST_PARTNER:
+            return replace(last, problem=_OTHER_DRAWS)
+        if first.then is NextRun.FIRST_PARTNER and num_replicas > 2:
+            # Neighbours share a node, which may be wrong as a whole. So the third rank is far away.
+            loan = _pass_loan(replace(loan, runs=runs), num_replicas // 3, context)
+            second = replace(first, then=NextRun.SECOND_PARTNER, is_disputed=True)
+            return _keep_loan(loan, second, place)
+        own = encode([groups, max(_other_gradient(runs[0], its) for its in runs)])
+        votes = [decode(its, tuple[list[list[int]], str]) for its in gather(own, None)]
+        return _judge(votes, replace(last, is_disputed=True), context)
 
-    def _conclude(self, first: FirstResult, context: GenerationContext) -> WrongStep | None:
-        """End a check in which each device has agreed with itself. Collective.
-
-        Two replicas have no majority. But if they have agreed in an earlier check, the script is
-        not the reason why they differ now.
-        """
-        problem = first.problem
-        if first.disputed:
-            ranks = describe(from_spans(first.disputed))
-            (has_agreed,) = reduce_words([self._has_agreed], maxima, None)
-            if has_agreed and context.replica[1] == 2:
-                return WrongStep(
-                    first.step, first.disputed, "a gradient", is_finite=True, is_outvoted=True
-                )
-            self._is_rank_bound = True
-            problem = (
-                f"{ranks} got different gradients for the same batch in step {first.step}, and no "
-                f"majority shows a wrong device. Either {_RANK_BOUND}, or a device computes "
-                "wrongly: test them with `dcgmi diag -r 3`"
-            )
-        self.name_limit(problem, context)
-        if first.disputed:
-            self._named.add(_RANK_BOUND)
+    def _conclude(self, first: FirstResult, place: Place) -> WrongStep | None:
+        """End a check in which each device has agreed with itself."""
+        if first.is_disputed:
+            everybody = ((0, place.context.world_size - 1),)
+            return WrongStep(first.step, everybody, "a gradient", is_finite=True, is_outvoted=True)
+        self.name_limit(first.problem, place)
         return None
+
+
+def _obstacle(place: Place) -> str:
+    """Return why all ranks know in advance that there are no partners, or ""."""
+    if not place.context.has_peers or place.context.replica[1] == 1:
+        return "the job has only one replica, so no other device has the same parameters"
+    if place.device.type == "cuda" and torch.backends.cudnn.benchmark:
+        return "each process chooses its own kernels: set torch.backends.cudnn.benchmark = False"
+    partners = place.context.resume_point.precautions.partners
+    return _RANK_BOUND if partners is Partners.RANK_BOUND else ""
+
+
+def _judge(
+    votes: list[tuple[list[list[int]], str]], last: FirstResult, context: GenerationContext
+) -> FirstResult | WrongStep:
+    """Return what follows from a difference between partners.
+
+    Half of the replicas are no majority. But if all have agreed in an earlier check, the script is
+    not the reason why they differ now. The last run may still show who is wrong.
+
+    Args:
+        votes: for each batch, the results of `_by_result` and `_other_gradient`.
+    """
+    num_replicas = context.replica[1]
+    ranks, has_half = judge_partners([groups for groups, _ in votes], num_replicas)
+    if 2 * len(set(map(context.replica_of, ranks))) < num_replicas:
+        name = next((its for groups, its in votes if [min(ranks)] in groups and its), "")
+        tensor = f"the gradient of {name}" if name else "a gradient"
+        wrong = spans(from_ranks(ranks))
+        return WrongStep(last.step, wrong, tensor, is_finite=True, is_outvoted=True)
+    if has_half and context.resume_point.precautions.partners is Partners.AGREED:
+        return last
+    problem = (
+        f"{describe(from_ranks(ranks))} got different gradients for the same batch in step "
+        f"{last.step}, and no majority shows a wrong device. Either {_RANK_BOUND}, or a device "
+        "computes wrongly: test them with `dcgmi diag -r 3`"
+    )
+    return replace(last, problem=problem, partners=Partners.RANK_BOUND, is_disputed=False)
+
+
+def _by_result(runs: list[_Run]) -> list[list[int]]:
+    """Return the ranks of these runs, in groups with equal gradients."""
+    groups: list[list[_Run]] = []
+    for run in runs:
+        if equal := [group for group in groups if not _other_gradient(group[0], run)]:
+            equal[0].append(run)
+        else:
+            groups.append([run])
+    return [[run.rank for run in group] for group in groups]
+
+
+def _other_gradient(one: _Run, other: _Run) -> str:
+    """Return the first parameter whose gradients differ between two ranks, or "". One rank may have
+    further gradients, for example for a log."""
+    for name, checksums in one.local.items():
+        own, theirs = Counter(checksums), Counter(other.local.get(name, ()))
+        if not (own <= theirs or theirs <= own):
+            return name
+    return ""
+
+
+def _keep_loan(loan: _Loan, result: FirstResult, place: Place, problem: str = "") -> FirstResult:
+    """Keep a loan for the next run, unless any rank has a problem with its own. Collective.
+
+    The first rank that returns ends the generation. All have their loans by then.
+    """
+    try:
+        place.loan_path.write_bytes(b"" if problem else encode([result, loan]))
+    except OSError as error:
+        problem = f"the batches cannot be kept in {place.directory}: {error.strerror}"
+    problem = _any_of(problem)
+    return replace(result, then=NextRun.LAST, problem=problem) if problem else result
+
+
+def _read_loan(place: Place, first: FirstResult) -> _Loan | None:
+    """Return the loan of this rank for this run, if it is on this node."""
+    with suppress(OSError, CheckpointCorrupt):
+        result, loan = decode(place.loan_path.read_bytes(), tuple[FirstResult, _Loan])
+        return loan if result == first else None
+    return None
 
 
 def _first_result_of(context: GenerationContext, step: int) -> FirstResult | None:
@@ -263,19 +335,14 @@ def _first_result_of(context: GenerationContext, step: int) -> FirstResult | Non
 
 
 def _hardware_of(device: torch.device) -> str:
-    """Return in words all that may rightly change the bits between two devices."""
+    """Return the type of a device in words. Another type may rightly give other bits."""
     if device.type == "cpu":
         return f"{torch.backends.cpu.get_cpu_capability()} with {torch.get_num_threads()} threads"
     return str(torch.get_device_module(device).get_device_name(device))
 
 
-def _pass_to_partner(loan: _Loan, context: GenerationContext) -> _Loan:
-    """Send a loan round the ring of the replicas, and return the one that arrives. Collective.
-
-    It moves by a third of the ring. So with three or more nodes, the owner and its two partners are
-    on different ones, and a node whose devices are all wrong is outvoted, too.
-    """
-    distance = max(context.replica[1] // 3, 1)
+def _pass_loan(loan: _Loan, distance: int, context: GenerationContext) -> _Loan:
+    """Send a loan along the ring of the replicas, and return the one that arrives. Collective."""
     target, source = context.counterpart(distance), context.counterpart(-distance)
     return decode(pass_on(encode(loan), source, target), _Loan)
 

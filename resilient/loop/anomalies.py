@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from resilient.checks.repetition import NO_LOADER
+from resilient.checks.repetition import NO_LOADER, Place
 from resilient.checks.watch import StepWatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
@@ -67,6 +67,8 @@ class Anomalies:
         self._repeat_every = 0
         self._must_repeat = False  # the step in progress is computed again
         self._scanned_step = -1
+        generators = self._protected.rank_state.generators
+        self._place = Place(generation_context, device, context.node_directory, generators)
         context.repetitions.inputs = None  # they belong to an interrupted step
         places = context.checkpoints, context.node_directory
         self._roll_backs = RollBacks(self._protected, *places, generation_context.resume_point)
@@ -79,7 +81,8 @@ class Anomalies:
         self._repeat_every = self._interval_of_repetitions()
         if self._repeat_every:
             limit = "" if steps.has_loaders else NO_LOADER
-            self._context.repetitions.name_limit(limit, self._generation_context)
+            self._context.repetitions.name_limit(limit, self._place)
+            self._name_unverified_start()
         steps.finite_checks.append(self._check_finite)
         steps.before_optimizer.append(self._compare_gradients)
         steps.before_commit.append(self._end_step)
@@ -115,6 +118,17 @@ class Anomalies:
             say(f"--verify-every only compares the replicas. To find wrong gradients, {advice}")
         return 0
 
+    def _name_unverified_start(self) -> None:
+        """Say so if this start continues from a stop between two checks."""
+        place, point = self._generation_context, self._generation_context.resume_point
+        num_steps = point.step % self._repeat_every
+        if num_steps and point.is_start and not place.rank and not self._precautions.first_result:
+            say(
+                f"--verify-every has not verified the steps from {point.step - num_steps} to this "
+                f"checkpoint of step {point.step}. If it now names a device that has computed "
+                "them, continue from an older checkpoint with --resume-from"
+            )
+
     def _continue_roll_back(self) -> None:
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
         place, memory = self._generation_context, self._protected.context.memory_checkpoints
@@ -140,7 +154,7 @@ class Anomalies:
         """Keep only the hooks that the next step needs. A healthy step needs none."""
         step, place = self._context.step, self._generation_context
         self._must_repeat = bool(self._repeat_every) and self._is_due(step)
-        self._context.repetitions.begin_step(place, step, is_repeated=self._must_repeat)
+        self._context.repetitions.begin_step(self._place, step, is_repeated=self._must_repeat)
         if step >= self._precautions.watch_until:
             self._end_watch()
         elif self._watch is None:
@@ -192,8 +206,7 @@ class Anomalies:
             if entry.optimizer is optimizer and param.grad is not None
         }
         repetitions, step = self._context.repetitions, self._context.step
-        place = self._generation_context, self._device
-        self._steps.leave_with(repetitions.compare(step, gradients, *place))
+        self._steps.leave_with(repetitions.compare(step, gradients, self._place))
 
     def _end_step(self) -> None:
         """Raise Interrupted on all ranks if a watched step has poisoned the state of any."""

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from typing import TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.protocol.ranks import Spans, check_spans, describe, from_spans
 
@@ -111,6 +112,19 @@ class NextRun(enum.Enum):
     LAST = "last"
 
 
+class Partners(enum.Enum):
+    """The experience of a job with the comparison of different devices.
+
+    Attributes:
+        AGREED: a check has passed, so a later difference is probably not that of the script.
+        RANK_BOUND: the gradients depend on the rank, so no rank lends its inputs any more.
+    """
+
+    UNTRIED = "untried"
+    AGREED = "agreed"
+    RANK_BOUND = "rank-bound"
+
+
 class FirstResult(Struct, frozen=True, tag=True):
     """The result of a step that `--verify-every` computes again. This is no fault.
 
@@ -118,7 +132,9 @@ class FirstResult(Struct, frozen=True, tag=True):
         mesh: the sizes (pp, dp, tp). On another mesh, the step has other bits.
         checksum: of the gradients of all ranks in the first run.
         problem: why no partners have compared this step, or "".
-        disputed: the ranks that have differed from their partners, although no device stands out.
+        partners: the new value of `Precautions.partners`; None if this run has shown nothing.
+        is_disputed: partners have differed, and nothing explains this so far. Such a check never
+            passes, even if its other runs are disturbed.
     """
 
     step: int
@@ -126,10 +142,8 @@ class FirstResult(Struct, frozen=True, tag=True):
     checksum: int
     then: NextRun = NextRun.LAST
     problem: str = ""
-    disputed: Spans = ()
-
-    def __post_init__(self) -> None:
-        check_spans(self.disputed)
+    partners: Partners | None = None
+    is_disputed: bool = False
 
     def __str__(self) -> str:
         if self.then is NextRun.SECOND_PARTNER:
@@ -224,8 +238,6 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
         verifies_at_once: a device was outvoted. If it is always wrong, the first step after the
             checkpoint shows this, so the ranks verify that step.
-        is_rank_bound: a difference between partners has followed its rank to other hardware. So it
-            belongs to the script, and no rank lends its inputs any more.
     """
 
     watch_until: int = 0
@@ -238,13 +250,24 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
     way: int = 0
     keeps_size: bool = False
     verifies_at_once: bool = False
-    is_rank_bound: bool = False
+    partners: Partners = Partners.UNTRIED
 
     @property
     def all_skipped(self) -> StepSpans:
         """The skipped steps, with those of the roll-back in progress."""
         spike = self.spike
         return joined_steps(self.skipped, spike.steps, spike.earlier) if spike else self.skipped
+
+    def without_check(self) -> Precautions:
+        """Return these orders after an anomaly has ended the newest check of `--verify-every`.
+
+        If this check has put a difference down to the script, the anomaly may be the true reason.
+        So the partners get another try.
+        """
+        first, partners = self.first_result, self.partners
+        if first is not None and first.partners is Partners.RANK_BOUND:
+            partners = Partners.UNTRIED
+        return replace(self, first_result=None, partners=partners)
 
     def skipped_from(self, step: int) -> StepSpans:
         """Return the skipped steps from this one on. Only a state can tell which earlier steps it

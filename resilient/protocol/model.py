@@ -320,7 +320,7 @@ class Finding(Struct, frozen=True):
         evidence: one or two sentences for people.
         step: a trial is passed when the job has committed a later step.
         symptom: what would come again if the work were to blame.
-        rank: the rank of the last one of many faults, or the slow rank.
+        rank: the rank of a symptom or of the last one of many faults, or the slow rank.
         slots: the damaged slots. It is empty if the finding is about the whole node.
     """
 

@@ -64,8 +64,10 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 outage step=40     a storage has failed; "exited w0 1 raised outage": in the preamble
     failed w0 poison step=40     its state is not finite; "persisted w0 poison=40": that of a write
     failed w0 wrong=1 step=36    this step has given a NaN, which began on rank 1
-    failed w0 outvoted=1 step=36   other devices have got other gradients than rank 1
-    failed w0 first step=36      the ranks want to compute this step again
+    failed w0 outvoted=1 step=36 other devices have got other gradients than rank 1
+    failed w0 first step=36      the ranks want to compute this step again; then=, partners= and
+                                 "disputed": see `FirstResult`
+    failed w0 mismatch step=36   the states of the replicas differ
     failed w0 way=1 step=36      a kept loader needs this way
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
     fixed w0                     its loader allows no other size
@@ -89,6 +91,8 @@ from resilient.protocol import events as ev
 from resilient.protocol.anomalies import (
     EmptyPass,
     FirstResult,
+    NextRun,
+    Partners,
     Poison,
     Precautions,
     Rereading,
@@ -103,6 +107,7 @@ from resilient.protocol.model import (
     Harm,
     LinkResult,
     Machine,
+    Mismatch,
     NodeResult,
     Outcome,
     Phase,
@@ -117,7 +122,7 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient.protocol.ranks import from_spans, iterate
+from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import Ending, JobState
 
@@ -157,9 +162,11 @@ def show_precautions(precautions: Precautions) -> str:
     text += f"; skips {describe_steps(precautions.skipped)}" * bool(precautions.skipped)
     text += f"; way {precautions.way}" * bool(precautions.way)
     text += "; verifies at once" * precautions.verifies_at_once
-    text += "; without partners" * precautions.is_rank_bound
+    text += "; without partners" * (precautions.partners is Partners.RANK_BOUND)
     first = precautions.first_result
-    return text + (f"; verifies {first.step}" if first else "")
+    text += f"; verifies {first.step}" if first else ""
+    text += f" on the {first.then.value}" if first and first.then is not NextRun.LAST else ""
+    return text + (", disputed" if first and first.is_disputed else "")
 
 
 def show_damaged(steps: tuple[int, ...]) -> str:
@@ -339,11 +346,22 @@ def _error(line: Line) -> ErrorInfo:
         return ErrorInfo("", "", anomaly=Poison(line.number("step"), "weight"))
     if (rank := line.number("wrong")) is not None:
         return ErrorInfo("", "", anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
-    if (rank := line.number("outvoted")) is not None:
-        wrong = WrongStep(line.number("step"), ((rank, rank),), "weight", True, is_outvoted=True)
+    if "outvoted" in line.options:
+        ranks = spans(from_ranks(map(int, line.options["outvoted"].split(","))))
+        wrong = WrongStep(line.number("step"), ranks, "weight", True, is_outvoted=True)
         return ErrorInfo("", "", anomaly=wrong)
     if "first" in line.words:
-        return ErrorInfo("", "", first_result=FirstResult(line.number("step"), (1, 1, 1), 0))
+        first = FirstResult(
+            line.number("step"),
+            (1, 1, 1),
+            0,
+            NextRun[line.options.get("then", "last").upper()],
+            partners=Partners(line.options["partners"]) if "partners" in line.options else None,
+            is_disputed="disputed" in line.words,
+        )
+        return ErrorInfo("", "", first_result=first)
+    if "mismatch" in line.words:
+        return ErrorInfo("", "", mismatch=Mismatch(line.number("step"), "weight"))
     if way := line.number("way"):
         return ErrorInfo("", "", rereading=Rereading(line.number("step"), way, "other batches"))
     if "empty" in line.words:

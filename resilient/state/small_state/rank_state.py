@@ -60,7 +60,7 @@ from resilient.state.objects.attributes import (
 )
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, StateDict
-from resilient.state.objects.values import Converter, dump, load
+from resilient.state.objects.values import Converter, dump, is_generator, load
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
@@ -292,6 +292,10 @@ class RankState:
                 fields.follow_module()
         if self._left_out is not None:
             self._left_out.follow_modules()
+
+    def generators(self) -> dict[str, Any]:
+        """Return the random number generators in the protected objects, by their paths."""
+        return {path: its for path, its in self._converter.anchored() if is_generator(its)}
 
     def is_restored_tensor(self, value: Any) -> bool:
         """Return whether a value is a protected tensor, or shares the storage of one."""

@@ -8,7 +8,7 @@ from collections import UserDict, namedtuple
 import numpy
 import torch
 
-from resilient.checks.loans import Delivery, Recording, Replay
+from resilient.checks.loans import BorrowedInputs, OwnInputs, StepInput
 from resilient.state.encoding import decode, encode
 
 Pair = namedtuple("Pair", "tokens names")
@@ -25,12 +25,12 @@ def draw() -> tuple[float, float]:
     return random.random(), torch.rand(()).item()
 
 
-def sent(recording: Recording) -> Replay:
-    return Replay(decode(encode(recording.deliveries), list[Delivery]))
+def sent(recording: OwnInputs, **generators) -> BorrowedInputs:
+    return BorrowedInputs(decode(encode(recording.deliveries), list[StepInput]), generators)
 
 
 def test_a_batch_keeps_its_classes_its_strides_and_its_first_values():
-    recording, batch = Recording(), batch_of(2)
+    recording, batch = OwnInputs({}), batch_of(2)
     assert recording.deliver("loader", (3.0,), batch)[1] is batch
     batch["images"].zero_()
     numbers, replay = draw(), sent(recording)
@@ -43,8 +43,17 @@ def test_a_batch_keeps_its_classes_its_strides_and_its_first_values():
     assert got["mask"].tolist() == [2, 2, 2] and got["ids"].shape == (2,)
 
 
+def test_a_protected_generator_is_lent_and_a_sparse_view_takes_no_further_memory():
+    owner, partner = random.Random(1), random.Random(2)
+    recording = OwnInputs({"coin": owner})
+    recording.deliver("loader", (), torch.ones(100, 100)[:, 0].requires_grad_())
+    _, got = sent(recording, coin=partner).deliver("loader", (), torch.ones(()))
+    assert partner.random() == owner.random()
+    assert got.requires_grad and got.untyped_storage().nbytes() == 400
+
+
 def test_a_look_at_a_batch_uses_nothing_up():
-    recording = Recording()
+    recording = OwnInputs({})
     recording.deliver("loader", (), "looked at")
     recording.take_back("loader")
     recording.deliver("loader", (), "other")
@@ -58,7 +67,9 @@ def test_a_look_at_a_batch_uses_nothing_up():
 
 
 def test_inputs_that_cannot_be_lent_are_named():
-    recording, other = Recording(), Recording()
+    recording, other = OwnInputs({}), OwnInputs({})
     recording.deliver("loader", (), {"next": iter(())})
     assert recording.problem.endswith("another rank: batch.next (builtins.tuple_iterator)")
+    recording.deliver("loader", (), [torch.nn.Parameter(torch.ones(1))])
+    assert recording.problem.endswith("another rank: batch.0 is a Parameter")
     assert "different numbers of batches" in recording.problem_with(other.deliveries)

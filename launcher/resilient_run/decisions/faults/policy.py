@@ -86,7 +86,7 @@ class FaultVerdict(NamedTuple):
         excluded: the slots that this verdict excludes, ascending.
         repeated: the symptom that ends the job because it has come twice, if one does.
         ranks: the ranks that have shown this symptom.
-        is_acquittal: it has also come on other hardware, so no machine is to blame.
+        has_followed: a rank has moved to other hardware, and has shown the symptom there, too.
     """
 
     state: JobState
@@ -95,7 +95,7 @@ class FaultVerdict(NamedTuple):
     excluded: tuple[Slot, ...] = ()
     repeated: Finding | None = None
     ranks: frozenset[int] = frozenset()
-    is_acquittal: bool = False
+    has_followed: bool = False
 
 
 def judge(state: JobState) -> FaultVerdict:
@@ -119,13 +119,12 @@ def judge(state: JobState) -> FaultVerdict:
             needs_new_process = key not in state.errors_seen
         elif key in state.errors_seen:
             state = replace(state, root_cause=fault)
+            evidence, step = f"{what} ({_details(fault)})", _due_step(state, key, fault)
             return FaultVerdict(
                 state,
                 Outcome.TRAIN_FUNCTION_FAILED,
                 what + blame,
-                repeated=Finding(
-                    f"{what} ({_details(fault)})", _due_step(state, key, fault), Ground.SYMPTOM, key
-                ),
+                repeated=Finding(evidence, step, Ground.SYMPTOM, key, fault.rank),
                 ranks=_ranks_with(state, fault),
             )
         seen.add(key)
@@ -294,7 +293,7 @@ def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
         return (
             "outvoted",
             what,
-            ", so one computes wrongly, or the script treats this rank differently",
+            ", so one computes wrongly, or the gradients of the script depend on the rank",
         )
     if anomaly.is_finite:
         what = f"two runs of step {anomaly.step} gave different gradients again"

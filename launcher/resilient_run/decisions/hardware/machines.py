@@ -22,7 +22,7 @@ An error of a storage or a connection may pass by itself, so it needs more (outa
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import sqrt
 
 from msgspec.structs import replace
@@ -91,7 +91,8 @@ def _move_repeated(draft: DecisionDraft, verdict: FaultVerdict, finding: Finding
     nodes = frozenset(slot.node for slot in slots)
     if tried := _suspects_for(state, finding) - plan.nodes:
         standing.acquit(draft, tried, "the fault has followed the work to another node")
-        return _acquits(draft, verdict, f"after the ranks of {describe_nodes(tried)} had moved")
+        where = f"after the ranks of {describe_nodes(tried)} had moved"
+        return _acquits(draft, verdict, where, [state.suspects[node] for node in tried])
     has_exchanged = last is not None and _is_alike(last.finding, finding)
     if has_exchanged and (answer := _after_exchange(draft, verdict, slots)) is not None:
         return answer
@@ -217,7 +218,7 @@ def _after_exchange(
     on_node = last.is_within_nodes and nodes <= {slot.node for slot in last.sources}
     if on_node and plan.num_nodes > 1 and not last.is_proven:
         return None
-    return _acquits(draft, verdict, f"after the job had moved {exchange.in_words(last)}")
+    return _acquits(draft, verdict, f"after the job had moved {exchange.in_words(last)}", [last])
 
 
 def _move(
@@ -276,10 +277,17 @@ def _ends(verdict: FaultVerdict, tried: str) -> FaultVerdict:
     return verdict._replace(reason=f"{verdict.reason}. {tried}")
 
 
-def _acquits(draft: DecisionDraft, verdict: FaultVerdict, where: str) -> FaultVerdict:
-    """End the job with the proof that no machine is to blame."""
+def _acquits(
+    draft: DecisionDraft, verdict: FaultVerdict, where: str, moves: Iterable[Trial] = ()
+) -> FaultVerdict:
+    """End the job with the proof that no single machine is to blame.
+
+    Args:
+        moves: the trials that have given ranks other hardware.
+    """
     draft.take_back_fault()
-    return _ends(verdict, f"It also came {where}")._replace(is_acquittal=True)
+    has_followed = any(trial.finding.rank in verdict.ranks for trial in moves)
+    return _ends(verdict, f"It also came {where}")._replace(has_followed=has_followed)
 
 
 def drop_symptom(draft: DecisionDraft, finding: Finding, reason: str) -> None:

@@ -9,7 +9,7 @@ its machine. If it comes twice, machines.py runs it on other hardware. Only if i
 or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
 
 A rank that other devices have outvoted (checks/repetition.py) takes the same way. But if this
-symptom follows the work, the step was right, and only the comparison was unfair. The job goes on.
+symptom follows its rank, the step was right, and only the comparison was unfair. The job goes on.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import (
     FirstResult,
+    NextRun,
+    Partners,
     Poison,
     Rereading,
     Spike,
@@ -45,7 +47,7 @@ def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
         return
     if any(isinstance(fault.anomaly, Poison | WrongStep) for fault in state.recovery.faults):
         return  # many ranks report the same one
-    precautions = replace(state.precautions, first_result=None)
+    precautions = state.precautions.without_check()
     if isinstance(anomaly, Poison):
         precautions = replace(precautions, watch_until=max(precautions.watch_until, anomaly.step))
     else:
@@ -79,7 +81,8 @@ def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
     state = draft.state
     if any(its.kind in (FaultKind.ANOMALY, FaultKind.CORRUPTED) for its in state.recovery.faults):
         return  # the result comes from a wrong state
-    draft.set(precautions=replace(state.precautions, first_result=result, verifies_at_once=False))
+    precautions = replace(state.precautions, first_result=result, verifies_at_once=False)
+    draft.set(precautions=replace(precautions, partners=result.partners or precautions.partners))
     _end_without_fault(draft, str(result))
 
 
@@ -100,18 +103,45 @@ def _end_without_fault(draft: DecisionDraft, reason: str) -> None:
         abort(draft, reason)
 
 
+def _review_check(draft: DecisionDraft, verdict: FaultVerdict) -> None:
+    """Handle a stop or a fault in the middle of a check of `--verify-every`."""
+    state, first = draft.state, draft.state.precautions.first_result
+    if first is None or state.plan is None or state.generation.step > first.step:
+        return
+    if verdict.outcome is Outcome.DRAINED and first.is_disputed:
+        draft.keep_only_checkpoints()  # no later start could find out whether the steps are right
+    is_same_run = first == state.plan.resume_point.precautions.first_result
+    if state.root_cause is not None and is_same_run and first.then is not NextRun.LAST:
+        # The inputs of another rank may be the cause, and must not end the job.
+        problem = f"a fault has interrupted the check of step {first.step}"
+        first = replace(first, then=NextRun.LAST, problem=problem)
+        draft.set(precautions=replace(state.precautions, first_result=first))
+
+
+def _is_of_script(state: JobState, verdict: FaultVerdict) -> bool:
+    """Return whether a lasting difference between partners comes from the script.
+
+    Only a move of the outvoted rank takes back the verdict of a majority. Without a majority, all
+    ranks are named. The script is then the likely reason, unless an earlier check has passed.
+    """
+    assert state.plan is not None
+    has_majority = len(verdict.ranks) < state.plan.world_size
+    is_untried = state.precautions.partners is not Partners.AGREED
+    return verdict.has_followed if has_majority else is_untried
+
+
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     """Return the verdict after the choice of the user, if a wrong step would end the job."""
+    _review_check(draft, verdict)
     state, cause = draft.state, draft.state.root_cause
     wrong = None if cause is None else cause.anomaly
     if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
         return verdict
-    if isinstance(wrong, WrongStep) and wrong.is_outvoted and verdict.is_acquittal:
-        reason = "the difference between the devices has followed the work"
+    if isinstance(wrong, WrongStep) and wrong.is_outvoted and _is_of_script(state, verdict):
+        reason = "the difference between the devices belongs to the work"
         machines.drop_symptom(draft, verdict.repeated, reason)
-        draft.set(
-            precautions=replace(state.precautions, is_rank_bound=True, verifies_at_once=False)
-        )
+        bound = replace(state.precautions, partners=Partners.RANK_BOUND, verifies_at_once=False)
+        draft.set(precautions=bound)
         return FaultVerdict(draft.state, None, reason)
     if not isinstance(wrong, WrongStep) or wrong.is_finite:
         return verdict

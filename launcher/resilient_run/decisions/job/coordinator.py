@@ -880,7 +880,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
         draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
     slots = {member.slot for member in wrong}
     draft.set(mismatch=mismatch, records=state.records.with_defect(slots, SlotDefect.FAULTY))
-    draft.set(precautions=replace(state.precautions, first_result=None))
+    draft.set(precautions=state.precautions.without_check())
     # A node that is unreachable now may return later with a copy of an unverified step.
     continue_from(draft, state.plan.generation + 1, Version.last_of(mismatch.verified_step))
     draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)

@@ -38,6 +38,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--stop-after-skipped", type=int)
     parser.add_argument("--any-kernels", action="store_true", help="also those that vary")
     parser.add_argument("--own-factor", type=int, nargs="*", default=[], help="ranks")
+    parser.add_argument("--own-draws", action="store_true", help="rank 0 draws before its dropout")
     parser.add_argument("--own-samples", action="store_true", help="those of others are an error")
     parser.add_argument("--plain", action="store_true")
     parser.add_argument("--leave-out", type=int, nargs="*", default=[])
@@ -114,6 +115,8 @@ class Training:
             values[torch.isin(indices, torch.tensor([] if epoch else bad)), 0] = torch.nan
         if self.args.own_samples and indices[0] % dist.get_world_size() != dist.get_rank():
             raise KeyError(indices[0])
+        if self.args.own_draws and dist.get_rank() == 0:
+            torch.rand(1, device=self.device)
         if dist.get_rank() in self.args.own_factor:
             x = x * (2 + dist.get_rank())
         x, y = x.to(self.device), y.to(self.device)

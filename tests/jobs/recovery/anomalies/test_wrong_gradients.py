@@ -61,8 +61,9 @@ def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
         ("--own-factor 0 1 2", "no majority shows a wrong device"),
         ("--own-factor 1", "depend on more than its protected batches"),
         ("--own-samples", "the script has raised KeyError with the batch of another rank"),
+        ("--own-draws", "some ranks have drawn further random numbers"),
     ],
-    ids=["all ranks", "one rank", "error"],
+    ids=["all ranks", "one rank", "error", "draws"],
 )
 def test_a_script_that_depends_on_its_rank_goes_on_without_partners(
     launcher, etcd, references, arguments, reason
@@ -70,6 +71,18 @@ def test_a_script_that_depends_on_its_rank_goes_on_without_partners(
     run = run_on_nodes(launcher, etcd, "--verify-every=12", arguments, 3, 3)
     assert_as_plain_torch(run, references, arguments)
     assert reason in run.stderr and not run.effects("JudgeNode"), run.text()
+    assert run.stderr.count("only on the same device") == 1, run.text()
+
+
+def test_a_loan_outlives_its_process_and_a_start_names_its_unverified_steps(launcher, tmp_path):
+    options = f"--verify-every=6 --checkpoint-dir={tmp_path / 'checkpoints'} --new-processes"
+    assert run_job(launcher, options, "--stop-after=2", 3).code == 75
+    run = run_job(launcher, f"{options} --inject=biased-device:rank=1", "", 3)
+    unverified = "has not verified the steps from 0 to this checkpoint of step 3"
+    num_reads = 1 + run.stderr.count("(from disk)")  # the line comes with each of them
+    assert run.stderr.count(unverified) == num_reads, run.text()
+    assert re.search("step 5: .* on rank 1 than on another device", run.stderr), run.text()
+    assert run.code != 0 and "only on the same device" not in run.stderr, run.text()
 
 
 @pytest.mark.gpu

@@ -116,13 +116,15 @@ def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("step", "code"), [(13, 70), (14, 1)])
 def test_a_fault_that_always_returns_ends_the_job_with_a_sound_checkpoint(
-    launch, exact_unbroken, tmp_path
+    launch, exact_unbroken, tmp_path, step, code
 ):
+    """In the verified step 14, the partners see the flip before the replicas do."""
     options = ("--verify-every=5", "--checkpoint-every=5", f"--checkpoint-dir={tmp_path / 'c'}")
-    flip = "--inject=flip-bit:rank=0,step=13,times=inf"
+    flip = f"--inject=flip-bit:rank=0,step={step},times=inf"
     run = launch(*options, flip, script=EXACT, num_ranks=2).wait()
-    assert run.code == 70 and "dcgmi diag" in run.stderr, run.text()
+    assert run.code == code and "dcgmi diag" in run.stderr, run.text()
     run = launched(launch, *options)
     assert run.plans()[0].resume_point.step == 10, run.text()
     assert_same_state(run, exact_unbroken())
