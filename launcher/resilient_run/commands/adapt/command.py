@@ -86,7 +86,9 @@ class Supervisor:
         self._listener.bind(adaptation.address)
         self._listener.listen()
         self._signals = _signals_as_bytes(resources)
-        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # for the agent's exit code
+        prctl = ctypes.CDLL(None).prctl
+        prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # for the agent's exit code
+        resources.callback(prctl, _PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)  # no later orphan is reaped
         try:
             # The inherited files may belong to the command, as in `--config <(...)`.
             self._program = subprocess.Popen(command, env=adaptation.environment(), close_fds=False)
