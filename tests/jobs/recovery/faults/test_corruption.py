@@ -138,8 +138,9 @@ def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_pa
     )
     nodes.start(), nodes.start()
     assert nodes.finish() == [0, 0], nodes.seen()
-    assert "3 ranks continue from step 5 (from a memory checkpoint" in nodes.seen()
-    assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
+    run = Run.of_agents(nodes.agents, nodes.out)
+    assert "3 ranks continue from step 5 (from a memory checkpoint" in run.stderr, run.text()
+    assert_same_state(run, exact_unbroken())
 
 
 SAVES_AND_ENDS_EARLY = """
