@@ -181,7 +181,8 @@ class Repetitions:
         """Say once on rank 0 why a check has no partners. `problem` may be empty."""
         first = place.context.resume_point.precautions.first_result
         if first is not None and first.partners is Partners.RANK_BOUND:
-            problem = first.problem
+            if not problem:
+                return  # the last run may still explain the difference, so `_conclude` names it
             self._named.add(_RANK_BOUND)  # this line says the same in more words
         problem = problem or _obstacle(place)
         if problem and problem not in self._named and not place.context.rank:
