@@ -11,9 +11,11 @@ import math
 import os
 import signal
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT, WarmServer
@@ -22,12 +24,35 @@ from tests.support.warm import ROOT, WarmServer
 def run_agent(command: list[str]) -> None:
     """Run torchrun in this process. Its ranks keep their gloo back ends, because plain torch can
     hang in their destructor on a busy machine. This changes nothing that the ranks compute."""
+    from torch import multiprocessing
     from torch.distributed.run import main
 
     from resilient.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)
+    multiprocessing.start_processes = partial(_start_together, multiprocessing.start_processes)
     main(command)
+
+
+def _start_together(start_processes: Callable[..., Any], fn: Callable[..., None], **options: Any):
+    """Let no rank begin before all are forked.
+
+    Otherwise an early rank connects to the agent's store, whose thread then resolves its address. A
+    rank that is forked at this moment inherits the resolver's lock, and waits for it for ever.
+    """
+    read_end, write_end = os.pipe()
+
+    def run_rank(*arguments: Any) -> None:
+        os.close(write_end)
+        os.read(read_end, 1)  # this returns when all processes have closed the other end
+        os.close(read_end)
+        fn(*arguments)
+
+    try:
+        return start_processes(run_rank, **options)
+    finally:
+        os.close(write_end)
+        os.close(read_end)
 
 
 def torchrun(
