@@ -61,7 +61,7 @@ from resilient_run.report.text import (
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.NameLinks, ev.SkipSteps)
 HISTORY_S = 5.0
-"""The end of a job waits so long for the journals of other leaders and starts."""
+"""The longest time for which an ending job reads the journals of other leaders and starts."""
 _SILENT_KILL_REASONS = (
     "the job has ended",
     UNVERIFIED,

@@ -88,7 +88,8 @@ class Supervisor:
         self._signals = _signals_as_bytes(resources)
         prctl = ctypes.CDLL(None).prctl
         prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)  # for the agent's exit code
-        resources.callback(prctl, _PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)  # no later orphan is reaped
+        # The caller may live on, and would never reap the orphans that it adopts.
+        resources.callback(prctl, _PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
         try:
             # The inherited files may belong to the command, as in `--config <(...)`.
             self._program = subprocess.Popen(command, env=adaptation.environment(), close_fds=False)
