@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from resilient.loop.job import Job
     from resilient.process.train import train
     from resilient.protocol.mesh.parallel import Parallel
+    from resilient.services.orders import Service
+    from resilient.services.versions import Versions, WeightVersion
     from resilient.state.objects.plain import State
     from resilient.state.objects.protectable import Protectable
     from resilient_run.commands.launch.local import launch
@@ -58,8 +60,11 @@ __all__ = [
     "RendezvousError",
     "RendezvousTimeout",
     "ResilientError",
+    "Service",
     "StaleGeneration",
     "State",
+    "Versions",
+    "WeightVersion",
     "launch",
     "launch_on_ray",
     "train",
@@ -69,7 +74,10 @@ _MODULES = {
     "Job": "resilient.loop.job",
     "Parallel": "resilient.protocol.mesh.parallel",
     "Protectable": "resilient.state.objects.protectable",
+    "Service": "resilient.services.orders",
     "State": "resilient.state.objects.plain",
+    "Versions": "resilient.services.versions",
+    "WeightVersion": "resilient.services.versions",
     "launch": "resilient_run.commands.launch.local",
     "launch_on_ray": "resilient_run.commands.launch.on_ray",
     "train": "resilient.process.train",

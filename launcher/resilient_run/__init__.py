@@ -8,6 +8,7 @@ Only decisions/ decides about a job. The other packages observe, and carry out i
     decisions/     who is in the next generation, and from which step it continues
     rendezvous/    how the agents of several nodes find each other and agree
     workers/       starts, watches and stops the workers of this node
+    services/      starts and watches the services of this node, and gives the ranks their turns
     zygote/        the process from which workers are forked, and the start of a script in them
     helpers/       the programs of the writer process and of the node test
     checkpoints/   watches the writer process, uploads checkpoints, and locks their directory

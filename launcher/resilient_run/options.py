@@ -38,6 +38,7 @@ from resilient_run.health.custom_checks import LONG_TIMEOUT_S
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port
 from resilient_run.network.names import NodeName
+from resilient_run.services.specs import InstanceSpec
 from resilient_run.zygote.zygote import Launch, die_with_parent
 
 
@@ -58,6 +59,8 @@ class Options:
         interface: the network interface with this address. "": it is not known, or there is no
             other node.
         injections: the faults to inject, as given with `--inject`.
+        service_injections: those that hit a service. They are not among `injections`.
+        instances: those of all services of this node.
         signals: the numbers of the signals in `signals_to_handle`.
         error_file: the file for the first failure of the job. "": none.
         dashboard: host and port of the page of the job. None: there is no page.
@@ -87,6 +90,9 @@ class Options:
     )
     master_port: int = 0
     injections: tuple[str, ...] = ()
+    service_injections: tuple[str, ...] = ()
+    instances: tuple[InstanceSpec, ...] = ()
+    service_timeout: float = 60.0
     checkpoint_dir: str = ""
     checkpoint_every: int = 0
     checkpoint_keep: int = 2
@@ -415,7 +421,24 @@ TABLE = {
            "machines.txt in --log-dir. With /dev/null, there is none.", default=""),
     Option("--inject FAULT", NODE, "Practise with a fault, such as kill:rank=2,step=40. The kinds "
            f"are {', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the "
-           "step. With times=3, it comes three times.", default=[], is_common=True),
+           "step. With times=3, it comes three times. With service=NAME, kill and stop hit a "
+           "service.", default=[], is_common=True),
+  ),
+  "Services": (
+    Option("--service NAME=COMMAND", NODE, "Run an instance of a service on this node, such as an "
+           "inference engine, and start it again if it dies or hangs. {port} in the command stands "
+           "for its port. Instead of a command, give addresses such as http://a:8000,http://b:8000 "
+           "if a scheduler runs the instances.", default=[]),
+    Option("--service-gpus NAME=N", NODE, "Give each instance of this service N of the GPUs that "
+           "follow those of the ranks. By default it sees none.", default=[]),
+    Option("--service-port NAME=PORT", NODE, "The port of the first instance of this service. The "
+           "others get the following ones. By default they get any free ones.", default=[]),
+    Option("--service-probe NAME=PATH", NODE, "The path at which this service answers an HTTP "
+           "request with a status below 500 while it is healthy. By default it is /health. With "
+           "tcp, the service only has to accept connections.", default=[]),
+    Option("--service-timeout SECONDS", NODE, "The time without a good probe after which an "
+           "instance of a service has hung. For its start, it has --outage-timeout.", default=60,
+           read=_positive),
   ),
   "Checkpoints": (
     Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory, and "

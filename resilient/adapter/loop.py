@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import torch
@@ -144,6 +145,13 @@ class Loop(Protocol):
 
         Args:
             back_end: its name, for the line that tells the user.
+        """
+
+    def changing_service(self, port: int) -> AbstractContextManager[None]:
+        """Mark a block in which the framework sends weights to a server, by its own means.
+
+        If an instance of `--service` listens at this port of this node, it gets a new process
+        unless the block comes to its end. Otherwise it could wait for a dead rank for ever.
         """
 
     def show_total(self, num_steps: int) -> None:

@@ -7,6 +7,7 @@ returned, and `close` in any case.
 from __future__ import annotations
 
 import functools
+import math
 import os
 import sys
 import threading
@@ -51,6 +52,9 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
+from resilient.services.orders import Load, Loaded, Service
+from resilient.services.publishing import Publisher
+from resilient.services.versions import Versions
 from resilient.services.waiting import ServiceWaits
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
@@ -114,6 +118,7 @@ class TrainCall:
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
+        self._versions: list[Versions] = []
         self._has_requested_batch = self._needs_first_weights = False
         self._must_stop = False
         self._stop_poll: _StopPoll | None = None
@@ -330,6 +335,53 @@ class TrainCall:
         if not self.epochs.loaders:  # else `Epochs` does this
             context.protected.replay.rewind_rng()
 
+    # ------------------------------------------------------------ the services
+
+    def service(
+        self, name: str, load: Load | None, loaded: Loaded | None, timeout_s: float | None
+    ) -> Service:
+        self.steps.check()
+        context, steps = self.context, self.steps
+
+        def place() -> tuple[int, bool]:
+            if self.is_rehearsal:
+                raise ConfigError("a rehearsal gives no orders to a service")
+            if not steps.is_made:  # a step that is made can still be committed
+                steps.check()
+            return steps.step, not (self.generation_context.generation or steps.has_committed)
+
+        limit_s = context.wait_timeout_s or math.inf if timeout_s is None else timeout_s
+        return Service(name, context.orders, (load, loaded), limit_s, place)
+
+    def add_versions(self, versions: Versions) -> Versions:
+        """See `Job.versions`."""
+        self._begin_building()
+        if self.steps.is_protected:
+            raise ConfigError("job.versions() comes before job.protect()")
+        self._versions.append(versions)
+        return versions
+
+    def _with_versions(
+        self, objects: dict[str, Any], unwrap: Callable[[Any], Any]
+    ) -> dict[str, Any]:
+        """Give each result of `job.versions` its slots, and a name unless it has one."""
+        if self._versions and shards_in(objects):
+            raise ConfigError("job.versions() does not support the shards of a framework")
+        given = set(map(id, objects.values()))
+        for versions in self._versions:
+            versions.allocate(unwrap)
+        numbered = enumerate(self._versions)
+        return objects | {f"versions-{n}": one for n, one in numbered if id(one) not in given}
+
+    def _attach_services(self, objects: dict[str, Any]) -> None:
+        context, steps = self.context, self.steps
+        if context.orders.services:
+            steps.after_commit.append(context.orders.note_commit)
+        calls = self.generation_context, steps.votes.wait_for_all, context.page.progress
+        for name, value in sorted(objects.items()):
+            if isinstance(value, Versions) and not self.is_rehearsal:
+                value.attach(name, context, steps, functools.partial(Publisher, *calls))
+
     # ------------------------------------------------------------ the state
 
     def add_task(self, task: sections.Task) -> None:
@@ -405,6 +457,7 @@ class TrainCall:
         steps.sections.name_ranks_behind()
         if not self.is_rehearsal:
             self.anomalies.attach(objects)
+        self._attach_services(objects)
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
         self._approach_loop(step)
@@ -514,6 +567,7 @@ class TrainCall:
             return ddp.unwrap(adapters.unwrap(ddp.unwrap(value), num_ranks))
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
+        objects = self._with_versions(objects, unwrap)
         objects = with_driven(objects) | _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call
         for adapter in adapters.active():
@@ -779,6 +833,7 @@ class TrainCall:
         self.result.close()
         self.monitors.close()
         self.services.close()
+        self.context.orders.end_call()
         self.anomalies.close()
         if self._checks is not None:
             self._checks.close()
@@ -792,7 +847,7 @@ class TrainCall:
         self._first_passes.close(is_interrupted=is_interrupted)
         libraries.end_call(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()
-        self._batch_hooks, self.epochs.loaders = [], []
+        self._batch_hooks, self.epochs.loaders, self._versions = [], [], []
         self._mesh = self._data_mesh = self._checks = self._other_reads = None
         self.context.protected.release()
         self.context.protected.rank_state.detach(resets=is_interrupted)

@@ -25,6 +25,7 @@ from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CheckpointOptions
+from resilient.services.orders import OrderBook
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.state.objects.fills import Record
@@ -122,6 +123,7 @@ class ProcessContext:
         repetitions: the steps that `--verify-every` computes again.
         resizing_option, wait_timeout_s, grace_s: see `WorkerSettings`.
         abandoned: the futures that `job.wait` has given up, with their services.
+        orders: those of `job.service`, with their answers.
     """
 
     client: AgentConnection
@@ -150,6 +152,7 @@ class ProcessContext:
     wait_timeout_s: float = 0.0
     grace_s: float = 30.0
     abandoned: WeakKeyDictionary[Future[Any], str] = field(default_factory=WeakKeyDictionary)
+    orders: OrderBook = field(default_factory=OrderBook)
 
     @property
     def page(self) -> Page:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -142,6 +143,9 @@ class FrameworkLoop:
             f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
             "processes at once, and the job may return to its newest memory checkpoint"
         )
+
+    def changing_service(self, port: int) -> AbstractContextManager[None]:
+        return self._call.context.orders.changing(port)
 
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)

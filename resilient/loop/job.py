@@ -9,14 +9,16 @@ made this step. So no step is lost that all ranks have made.
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from types import EllipsisType
 from typing import Any, TypeVar
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.data.kept import (
@@ -34,6 +36,8 @@ from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
 from resilient.loop.sections import Task
+from resilient.services.orders import Service
+from resilient.services.versions import Versions, WeightVersion
 from resilient.setup.build import name_of
 
 Result = TypeVar("Result")
@@ -256,6 +260,68 @@ class Job:
             loader: the loader of the training.
         """
         return self._call.pipeline(schedule, stage, loss_fn, loader)
+
+    def versions(
+        self,
+        model: nn.Module | Mapping[str, Tensor],
+        *,
+        keep: int = 1,
+        every: int = 1,
+        dtype: torch.dtype | None = None,
+        directory: str | os.PathLike[str] | None = None,
+    ) -> Versions:
+        """Publish the weights of a model as files, for programs such as an inference engine.
+
+        `versions[step]` has the weights after so many steps. The job writes only committed and
+        finite weights, as safetensors in the layout of transformers. The kept versions are a part
+        of the state, so they survive each fault, roll-back and stop. They need `keep` copies of the
+        weights on the device, which are sharded like the model. Call this method on all ranks,
+        before `protect`.
+
+        Args:
+            model: a module, which may use DDP, FSDP2 or tensor parallelism. Of a model of PEFT,
+                only the adapter is published, in the layout of PEFT. For another choice or other
+                names, pass a dict of tensors that the training changes in place.
+            keep: number of versions that are kept. To train on rollouts that are k steps old, keep
+                k + 1.
+            every: number of steps between two versions.
+            dtype: that of the published parameters, such as `torch.bfloat16`. None: their own.
+            directory: where the files are written. Only this job may use it. By default, each node
+                has a temporary one, which the services of this node can read.
+
+        Raises:
+            ConfigError: an argument is wrong, or `protect` was already called. A later call raises
+                it if the ranks have different tensors, as the stages of a pipeline do.
+        """
+        options: Any = {"keep": keep, "every": every, "dtype": dtype, "directory": directory}
+        return self._call.add_versions(Versions(model, **options))
+
+    def service(
+        self,
+        name: str,
+        *,
+        load: Callable[[str, WeightVersion], object] | None = None,
+        loaded: Callable[[str], str | None] | None = None,
+        timeout_s: float | None = None,
+    ) -> Service:
+        """Return the instances of `resilient-run --service NAME=...`, to which a rank gives orders.
+
+        The job calls both functions in other threads, with an address such as
+        "http://127.0.0.1:8000".
+
+        Args:
+            load: `load(address, version)` makes an instance use these weights, and returns when it
+                does. No order runs at this instance meanwhile.
+            loaded: `loaded(address)` asks an instance for the name of the version that it has. The
+                job calls it after each answer. It is needed if somebody else may restart an engine,
+                so always with a list of addresses.
+            timeout_s: an instance that has orders, but ends none of them for this number of
+                seconds, has hung. By default, it is `--outage-timeout`.
+
+        Raises:
+            ConfigError: this node has no such service, or `loaded` is missing.
+        """
+        return self._call.service(name, load, loaded, timeout_s)
 
     def adapt(self, trainer: Any, *, rebuild: bool | None = None, **objects: Any) -> None:
         """Add fault recovery to a `Trainer` of Hugging Face, TRL or Lightning.

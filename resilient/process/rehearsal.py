@@ -41,6 +41,7 @@ from resilient.patches import around, patch
 from resilient.protocol import wire
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
 from resilient.protocol.page import Page
+from resilient.services.orders import OrderBook
 from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp
@@ -212,6 +213,7 @@ def _call(
         first_world_size=order.first_world_size,
         exact=real.exact,
         parallel=real.parallel,
+        orders=OrderBook(services=real.orders.services),
     )
     generation = GenerationContext(
         order.generation,

@@ -87,6 +87,7 @@ from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
+from resilient.services.orders import OrderBook
 from resilient.services.waiting import service_of
 from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
@@ -741,6 +742,7 @@ class _Worker:
             grace_s=settings.grace_s,
             metrics=MetricsLog(settings.metrics_directory, say),
             node_directory=os.path.dirname(client.handover.directory),
+            orders=OrderBook(settings.desk_path, settings.services),
         )
 
     def run(self, *, is_ready: bool) -> None:

@@ -49,17 +49,18 @@ class Sight(NamedTuple):
 
 
 class ServiceUse(NamedTuple):
-    """The calls of `job.wait` with one name so far."""
+    """The calls of `job.wait` with one name so far, and the restarts of its instances."""
 
     num_waits: int = 0
     num_errors: int = 0
     waited_s: float = 0.0
+    num_restarts: int = 0
 
     @classmethod
     def of_all(cls, uses: Collection[ServiceUse]) -> ServiceUse:
         """Combine several ranks. They wait side by side, so the longest time counts."""
-        num_waits, num_errors, times_s = zip(*uses, strict=True)
-        return cls(sum(num_waits), sum(num_errors), max(times_s))
+        num_waits, num_errors, times_s, num_restarts = zip(*uses, strict=True)
+        return cls(sum(num_waits), sum(num_errors), max(times_s), sum(num_restarts))
 
 
 class ServiceWait(NamedTuple):

@@ -75,6 +75,8 @@ class Injection(msgspec.Struct, frozen=True):
             step takes longer.
         times: how often the fault happens; inf: at every occasion.
         training: in which training of the script it happens, from 1; None: in any.
+        service: the fault hits an instance of this service on each node, and no rank. The agent
+            causes it, as soon as the ranks have reached the step.
     """
 
     kind: str
@@ -86,6 +88,7 @@ class Injection(msgspec.Struct, frozen=True):
     seconds: Annotated[float, Meta(ge=0, le=sys.float_info.max)] | None = None
     times: Annotated[float, Meta(ge=1)] = 1
     training: Annotated[int, Meta(ge=1)] | None = None
+    service: str = ""
 
     def matches(self, point: str, *, rank: int, step: int, generation: int) -> bool:
         """Return whether the fault belongs to this occasion, without regard to how often it has
@@ -122,6 +125,12 @@ def parse(spec: str) -> Injection:
         if key in values:
             raise ConfigError(f"--inject {spec!r}: {key} is given twice")
         values[key] = value
+    is_simple = kind in ("kill", "stop") and values.keys() <= {"service", "step", "times"}
+    if "service" in values and not (is_simple and values["service"]):
+        raise ConfigError(
+            f"--inject {spec!r}: a service takes kill or stop with step= and times=, as in "
+            "kill:service=gen,step=40"
+        )
     at = values.get("at", "batch")
     if at not in POINTS:
         raise ConfigError(f"--inject {spec!r}: unknown point at={at}; points: {', '.join(POINTS)}")

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from resilient.protocol.anomalies import StepSpans
+from resilient.protocol.desk import ServiceSetting
 from resilient.protocol.model import Config
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
@@ -100,6 +101,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         job_directory: the temporary directory of the job on this node. "": there is none.
         training: the number of the training that this job runs.
         results_directory: has the results of the earlier trainings. "": there is none.
+        desk_path, services: the socket of the desk, and the services of `--service` by name.
     """
 
     checkpoints: CheckpointOptions | None = None
@@ -123,6 +125,8 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     results_directory: str = ""
     interrupt_timeout_s: float = Config().interrupt_timeout_s
     kill_timeout_s: float = Config().kill_timeout_s
+    desk_path: str = ""
+    services: dict[str, ServiceSetting] = {}
 
 
 class Handover(msgspec.Struct, frozen=True):

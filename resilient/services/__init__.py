@@ -1,1 +1,1 @@
-"""Lets a rank use things outside the job. Begin to read at waiting.py."""
+"""Lets a rank use things outside the job. Begin to read at orders.py."""

@@ -178,6 +178,12 @@ def parameters_in(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
         yield f"{paths.get(raw, raw)}.{attribute}".removeprefix("."), param
 
 
+def saved_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """Return the tensors of `state_dict()` themselves, with the names of `submodules`."""
+    saved = module.state_dict(keep_vars=True).items()
+    return {key.replace("_orig_mod.", ""): one for key, one in saved if isinstance(one, Tensor)}
+
+
 def _bare_paths(top: nn.Module, path: str) -> dict[str, str]:
     """Return the path of `submodules` for each path of `named_modules()`."""
     found: dict[str, tuple[str, nn.Module]] = {}

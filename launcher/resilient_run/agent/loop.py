@@ -394,6 +394,7 @@ class Agent:
             if not self._done.done():
                 self._done.set_result(nm.End(reason, None, next_training=Training(number)))
         elif not self._done.done():
+            self.inherited.desk.start(self.logs.run_directory)
             self.reminder.begin("the address of the rendezvous")
             await self._meet(machine)
             self.pool.call_inherited()
@@ -519,6 +520,8 @@ class Agent:
         where = " of this node" if has_peers else ""
         for spec in self.pool.injected.missed(has_peers=has_peers, leads=leads):
             self.console.say(f"--inject {spec} did not happen: no rank{where} came to this place")
+        for spec in self.inherited.desk.missed():
+            self.console.say(f"--inject {spec} did not happen: no instance{where} was ready then")
         if self.options.checkpoint_dir and leads and self._is_disk_empty:
             self.console.say("--checkpoint-dir had no effect: the job has made no protected step")
 
@@ -773,6 +776,7 @@ class Agent:
         if plan.own is not None:
             self._was_tested_as_standby = False
             self.node_tests.free_devices()
+        self.inherited.desk.enter(plan.own.node_rank if plan.own else None, plan.num_nodes)
         self.pool.enter(plan, in_new_processes)
         if self.leading is None:
             self.loop.call_soon(self.console.tell_plan, plan)

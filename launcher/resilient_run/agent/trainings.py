@@ -14,7 +14,7 @@ import gc
 import hashlib
 import os
 import signal
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,6 +27,8 @@ from resilient_run import slurm
 from resilient_run.agent.loop import Agent
 from resilient_run.checkpoints.upload import LAST_UPLOAD_S
 from resilient_run.options import Options
+from resilient_run.services.desk import ServiceDesk
+from resilient_run.services.instance import InstanceLimits
 from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import ZygoteChannel
@@ -40,7 +42,12 @@ def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
     Raises:
         ConfigError: a job cannot begin.
     """
-    inherited = Inheritance(zygote, InjectedFaults(options.injections))
+    limits = InstanceLimits(options.config.outage_timeout_s, options.service_timeout)
+    with closing(ServiceDesk(options.instances, limits, options.service_injections)) as desk:
+        return _run_all(options, Inheritance(zygote, InjectedFaults(options.injections), desk))
+
+
+def _run_all(options: Options, inherited: Inheritance) -> tuple[Agent, int]:
     training = Training(_read_number(options, CURRENT) or 1)
     changed = _training_to_change(options, training.number)
     if training.number > 1:

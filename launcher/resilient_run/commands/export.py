@@ -18,6 +18,7 @@ from typing import Any
 
 import numpy
 import torch
+from safetensors.torch import save_file
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.protocol.startup import place_of_training
@@ -62,8 +63,6 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     """
     if Path(out).suffix not in (".safetensors", ".pt", ".pth"):
         raise ConfigError(f"{out} must end with .safetensors, .pt or .pth")
-    if Path(out).suffix == ".safetensors":
-        _import_safetensors()  # before the checkpoint is read, which can take minutes
     path = Path(checkpoint).resolve()
     try:
         if STEP_DIR.fullmatch(path.name):
@@ -279,17 +278,6 @@ def _tensors_in(state: Any, name: str) -> Tensors:
     return dict(walk("", state))
 
 
-def _import_safetensors() -> Any:
-    """Import the package, or raise ConfigError if it is not installed."""
-    try:
-        import safetensors.torch
-    except ImportError:
-        raise ConfigError(
-            "a .safetensors file needs the safetensors package: pip install safetensors"
-        ) from None
-    return safetensors.torch
-
-
 def _write(state: Any, name: str, out: Path) -> None:
     """Write the file under another name first, so that `out` is always complete."""
     unfinished = out.with_name(f".{out.name}-{secrets.token_hex(4)}")
@@ -301,7 +289,7 @@ def _write(state: Any, name: str, out: Path) -> None:
             tensors = _tensors_in(state, name)
             num_names = Counter(map(id, tensors.values()))
             copies = {k: t.clone() if num_names[id(t)] > 1 else t for k, t in tensors.items()}
-            _import_safetensors().save_file(copies, unfinished)
+            save_file(copies, unfinished)
         os.replace(unfinished, out)
     except Exception as error:  # torch and safetensors raise classes of their own for a full disk
         reason = str(error).partition("\n")[0]

@@ -55,6 +55,25 @@ class _AgentWait(msgspec.Struct):
     left_s: float | None
 
 
+class _AgentInstance(msgspec.Struct):
+    """An instance of a service; see `ServiceDesk.describe`."""
+
+    service: str
+    address: str
+    pid: int | None
+    state: str
+    version: str
+    num_orders: int
+    num_restarts: int
+
+    @property
+    def text(self) -> str:
+        parts = [f"pid {self.pid}"] * bool(self.pid) + [self.state]
+        parts += [f"version {self.version[:12]}"] * bool(self.version)
+        parts += [counted(self.num_orders, "order"), counted(self.num_restarts, "restart")]
+        return f"  service {self.service} at {self.address}: {', '.join(parts)}"
+
+
 class _AgentStatus(msgspec.Struct):
     """The parts of the answer of an agent that are printed. The integer keys are ranks."""
 
@@ -71,6 +90,7 @@ class _AgentStatus(msgspec.Struct):
     wait: _AgentWait | None = None
     standby: dict[str, str] = {}
     awaited: dict[int, str] = {}
+    instances: list[_AgentInstance] = []
     update: str = ""
 
 
@@ -192,8 +212,9 @@ def _now_text(now: _AgentStatus) -> str:
     waits = [_wait_text(now.wait)] if now.wait else []
     waits += [f"node {node} has no rank: {text}" for node, text in now.standby.items()]
     waits += [now.update] if now.update else []
+    instances = [instance.text for instance in now.instances]
     if now.generation == -1:
-        return "\n".join([f"now: {phase}, no rank has started yet", *waits])
+        return "\n".join([f"now: {phase}, no rank has started yet", *waits, *instances])
     sizes = f"{counted(now.world_size, 'rank')}, {counted(now.spares, 'spare')}"
     lines = [f"now: {phase}, {sizes}", *waits]
     if now.mesh:
@@ -206,7 +227,7 @@ def _now_text(now: _AgentStatus) -> str:
             lines[-1] += f", waits for the service {service}"
         if (age_s := now.last_step_s.get(rank) or 0) >= 1:
             lines[-1] += f", last step {age_s:.0f} s ago"
-    return "\n".join(lines)
+    return "\n".join([*lines, *instances])
 
 
 def _wait_text(wait: _AgentWait) -> str:

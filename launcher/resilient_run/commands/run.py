@@ -45,6 +45,7 @@ from resilient_run.health import custom_checks, machine_file
 from resilient_run.health.link_verdicts import retry_s
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
+from resilient_run.services import specs
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.zygote import scratch, zygote
@@ -248,6 +249,8 @@ def _make_options(args: argparse.Namespace) -> Options:
         args.log_line_prefix_template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
     args.machine_file = _machine_file(args)
     args.rack = args.rack or slurm.switch()
+    instances = specs.read(args, _count_gpus)
+    of_ranks, of_services = _divide_injections(args.inject, instances)
     return Options(
         **{one.name: getattr(args, one.name) for one in fields(Options) if one.name in args},
         launch=launch,
@@ -269,9 +272,31 @@ def _make_options(args: argparse.Namespace) -> Options:
         ports=args.port_range,
         interface=interface,
         rendezvous=replace(rendezvous, spec=spec),
-        injections=tuple(args.inject),
+        injections=of_ranks,
+        service_injections=of_services,
+        instances=instances,
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )
+
+
+def _count_gpus() -> int:
+    from resilient_run.options import count_devices
+
+    with contextlib.suppress(ValueError):
+        return count_devices("gpu")
+    return 0
+
+
+def _divide_injections(
+    faults: Sequence[str], instances: Sequence[specs.InstanceSpec]
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the faults that the ranks cause, and those that hit a service."""
+    of_services = tuple(fault for fault in faults if injections.parse(fault).service)
+    for fault in of_services:
+        name = injections.parse(fault).service
+        if not any(spec.service == name and spec.command for spec in instances):
+            raise ConfigError(f"--inject {fault} needs --service {name}=COMMAND")
+    return tuple(fault for fault in faults if fault not in of_services), of_services
 
 
 def _machine_name() -> str:

@@ -70,6 +70,7 @@ class Metrics:
             ("service_waits", "num_waits", "Calls of job.wait on this node."),
             ("service_errors", "num_errors", "Errors of job.wait on this node."),
             ("service_seconds", "waited_s", "Longest time of a rank of this node in job.wait."),
+            ("service_restarts", "num_restarts", "Lost instances of a service of this node."),
         ):
             values = {name: use[key] for name, use in uses.items()}
             yield self._counter(metric, text, values, "service")

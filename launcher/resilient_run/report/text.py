@@ -123,6 +123,8 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += [
         f"service {name}: {duration(use.waited_s)} in {counted(use.num_waits, 'wait')}, "
         f"{counted(use.num_errors, 'error')}"
+        + f", {counted(use.num_restarts, 'restart')}"
+        * bool(use.num_restarts)
         for name, use in summary.services.items()
     ]
     lines += map(update_text, summary.updates)

@@ -13,6 +13,7 @@ from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
 from resilient_run.network import addresses
 from resilient_run.options import Options
 from resilient_run.report import metrics
+from resilient_run.services.desk import ServiceDesk
 
 OF_A_RANK = (
     "RANK",
@@ -124,7 +125,12 @@ def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]
 
 
 def of_settings(
-    options: Options, run_directory: str, memory_fd: int, arenas: NodeArenas, shelf: Shelf
+    options: Options,
+    run_directory: str,
+    memory_fd: int,
+    arenas: NodeArenas,
+    shelf: Shelf,
+    desk: ServiceDesk,
 ) -> dict[str, str]:
     """Return the variable with the `WorkerSettings`, which are the same for all workers."""
     settings = startup.WorkerSettings(
@@ -149,6 +155,8 @@ def of_settings(
         results_directory=options.results_directory,
         interrupt_timeout_s=options.config.interrupt_timeout_s,
         kill_timeout_s=options.config.kill_timeout_s,
+        desk_path=desk.path,
+        services=desk.settings,
     )
     return startup.as_variable(settings)
 

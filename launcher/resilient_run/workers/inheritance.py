@@ -6,6 +6,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from resilient.code.shelf import Shelf
+from resilient_run.services.desk import ServiceDesk
 from resilient_run.workers.gpu_keeper import GpuKeeper
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
@@ -28,6 +29,7 @@ class Inheritance:
 
     zygote: ZygoteChannel
     injected: InjectedFaults
+    desk: ServiceDesk
     is_first: bool = True
     is_warm: bool = False
     processes: list[WorkerProcess] = field(default_factory=list)

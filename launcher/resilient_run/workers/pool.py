@@ -167,7 +167,8 @@ class WorkerPool:
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self._pages_given = -1, -1  # the attempt and the step; see `_persist`
         self.work = WorkSummary()
-        self.services = NodeServices(options.node)
+        self._desk, earlier = inherited.desk, inherited.desk.restarts
+        self.services = NodeServices(options.node, lambda: self._desk.restarts - earlier)
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in the newest generation
         self._errors: dict[Worker, tuple[str, str]] = {}  # their types and lines, in that one
@@ -899,7 +900,7 @@ class WorkerPool:
     @property
     def _settings(self) -> dict[str, str]:
         memory = self._memory.fd, self._arenas, self.code.shelf
-        return environment.of_settings(self.options, self.logs.run_directory, *memory)
+        return environment.of_settings(self.options, self.logs.run_directory, *memory, self._desk)
 
     async def probe_gpu_memory(self) -> None:
         """Let the arenas have GPU memory if the user wants this, and if it works here."""
@@ -986,7 +987,10 @@ class WorkerPool:
                 self.services.add(process.worker, process.slot.local_rank, process.page.services())
 
     def _watch_services(self) -> None:
-        """Read how the ranks wait for services, and name the long waits."""
+        """Read how the ranks wait for services, and name the long waits and the restarts."""
+        trains = self.plan is not None and self._trains(self.plan)
+        for line in self._desk.poll(self.newest_step if trains else None):
+            self._say(f"step {self.newest_step}: {line}" if trains else line)
         if self.plan is None or not (members := self.plan.members):
             return
         living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
@@ -1085,6 +1089,7 @@ class WorkerPool:
                 for rank, work in self.work.newest.items()
             },
             "services": {name: use._asdict() for name, use in self.services.uses.items()},
+            "instances": self._desk.describe(),
             "awaited": {rank: wait.name for rank, wait in self.services.waits.items()},
             "recoveries": self.num_entered,
             "spares": sum(1 for process in self.processes.values() if process.slot is None),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from resilient.protocol.activity import ServiceUse, ServiceWait
 from resilient.protocol.events import ServicesUsed
@@ -24,11 +24,15 @@ LONG_S = 30.0
 class NodeServices:
     """The numbers of one node.
 
+    Args:
+        restarts: returns how often the instances of each service were lost.
+
     Attributes:
         waits: the waits in progress, by rank.
     """
 
-    def __init__(self, node: str) -> None:
+    def __init__(self, node: str, restarts: Callable[[], Mapping[str, int]] = dict) -> None:
+        self._restarts = restarts
         self.waits: Mapping[int, ServiceWait] = {}
         self._source = f"{node}/{time.time_ns()}"
         self._read: dict[tuple[Worker, str], ServiceUse] = {}
@@ -54,7 +58,10 @@ class NodeServices:
 
     @property
     def uses(self) -> dict[str, ServiceUse]:
-        return {name: ServiceUse.of_all(sums.values()) for name, sums in self._sums.items()}
+        uses = {name: ServiceUse.of_all(sums.values()) for name, sums in self._sums.items()}
+        for name, number in self._restarts().items():
+            uses[name] = uses.get(name, ServiceUse())._replace(num_restarts=number)
+        return uses
 
     def take_if_due(self, plan: NodePlan, first_rank: int, now_s: float) -> ServicesUsed | None:
         """Call `take` if it is the turn of this node, whose lowest rank is `first_rank`."""

@@ -1,0 +1,1 @@
+"""Runs the services of `--service`, such as inference engines. Begin to read at desk.py."""

@@ -1,0 +1,300 @@
+"""The work behind `job.versions`: the last weights of a model, and their files for other programs.
+
+**The versions are a part of the state, and their files are a cache.** Each version has a *slot*,
+which is a copy of the weights with their sharding. A step fills the oldest slot just before its
+commit. So each replica, each checkpoint and each roll-back has the versions that belong to its
+step, and no file has to outlive a node.
+
+Between two steps, the ranks *publish* each version whose files are missing; see publishing.py. This
+is the only collective work, so any rank may look a version up alone.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor, nn
+
+from resilient.errors import ConfigError
+from resilient.services.publishing import Contents, Publisher
+from resilient.state.fingerprint import checksums_of, digest_of
+from resilient.state.finite import FINITE, grade_of
+from resilient.state.objects.protectable import Protectable
+from resilient.torch_private.tensors import is_dtensor, saved_tensors, unwrapped
+
+if TYPE_CHECKING:
+    from resilient.loop.context import ProcessContext
+    from resilient.loop.steps import Steps
+
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_NUM_COMPARED = 2
+"""The ranks compare the first versions of each call. Their buffers may differ only after a step."""
+
+
+@dataclass(frozen=True)
+class WeightVersion:
+    """Published weights. `Job.versions` makes them.
+
+    Attributes:
+        name: 32 hexadecimal digits, which follow from the content of the files. Other weights have
+            another name, also if a roll-back has given them the same step.
+        path: the directory with the files. It exists while the version is kept.
+        step: the number of steps that these weights have behind them.
+    """
+
+    name: str
+    path: Path
+    step: int
+
+
+class Versions(Protectable):
+    """The newest versions of some weights. `Job.versions` returns this object.
+
+    `versions[step]` is the `WeightVersion` with the weights after so many steps, or the newest one
+    before that. A step before the first version, such as a negative one, gives the first version.
+    The call raises a ConfigError if the version is no longer kept, or if its step is still to come.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module | Mapping[str, Tensor],
+        *,
+        keep: int,
+        every: int,
+        dtype: torch.dtype | None,
+        directory: str | os.PathLike[str] | None,
+    ) -> None:
+        for name, number in {"keep": keep, "every": every}.items():
+            if type(number) is not int or number < 1:
+                raise ConfigError(f"job.versions({name}={number!r}): give an int of at least 1")
+        if dtype is not None and not getattr(dtype, "is_floating_point", False):
+            raise ConfigError(f"job.versions(dtype={dtype!r}): give one such as torch.bfloat16")
+        is_named = isinstance(model, Mapping) and all(isinstance(key, str) for key in model)
+        if not (is_named or isinstance(model, nn.Module)):
+            raise ConfigError("job.versions() takes a module, or a dict of names and tensors")
+        self._model, self._every, self._dtype = model, every, dtype
+        self._directory = directory and os.path.abspath(directory)
+        self._slots: list[dict[str, Tensor]] = [{} for _ in range(keep)]
+        self._tensors: dict[str, Tensor] = {}
+        self._dtypes: dict[str, torch.dtype] = {}
+        self._steps = [-1] * keep  # of the version in each slot; -1: the slot is empty
+        self._first = -1  # the step of the first version
+        self._cached_names: dict[int, str] = {}  # by step; they only save the work of a recovery
+        self._cache: _Published | None = None
+
+    def __getitem__(self, step: int) -> WeightVersion:
+        if self._cache is None:
+            raise ConfigError("a version exists only after job.protect(), and not in a rehearsal")
+        now = self._cache.step()
+        if not isinstance(step, int) or step > now:
+            raise ConfigError(f"versions[{step!r}]: give a step up to job.step, which is {now}")
+        wanted = max(step - step % self._every, self._first)
+        found = max((kept for kept in self._steps if 0 <= kept <= max(step, wanted)), default=-1)
+        if found < 0:
+            needed = (max(self._steps) - wanted - 1) // self._every + 2
+            raise ConfigError(
+                f"versions[{step}] is no longer kept in step {now}: pass keep={needed} to "
+                "job.versions()"
+            )
+        if found not in self._cache.versions:
+            raise ConfigError(f"versions[{step}] is published only when its step is committed")
+        if (version := self._cache.versions[found]) is None:
+            raise FloatingPointError(f"the weights after step {found} are not finite")
+        return version
+
+    __iter__ = None  # else Python would iterate with `__getitem__`
+
+    # ------------------------------------------------------------ the state
+
+    def tensors(self) -> Mapping[str, Tensor]:
+        return self._tensors
+
+    def state_dict(self) -> dict[str, Any]:
+        names = [self._cached_names.get(step, "") for step in self._steps]
+        return {"steps": list(self._steps), "first": self._first, "cached_names": names}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._steps, self._first = list(state["steps"]), state["first"]
+        self._cached_names |= {
+            step: name
+            for step, name in zip(self._steps, state["cached_names"], strict=True)
+            if name
+        }
+
+    # ------------------------------------------------------------ the calls of the job
+
+    def _read(self) -> dict[str, Tensor]:
+        """Return the tensors that a version consists of, as the model has them now."""
+        if isinstance(self._model, Mapping):
+            found = dict(self._model)
+        elif hasattr(self._model, "peft_config"):
+            from peft import get_peft_model_state_dict
+
+            saved = saved_tensors(self._model)
+            name = _adapter_of(self._model)
+            found = get_peft_model_state_dict(self._model, saved, name, save_embedding_layers=False)
+        else:  # the format has no shared memory, so a tied weight has only its first name
+            saved = saved_tensors(self._model)
+            first = {id(tensor): name for name, tensor in reversed(saved.items())}
+            found = {name: tensor for name, tensor in saved.items() if first[id(tensor)] == name}
+        if not found or not all(isinstance(tensor, Tensor) for tensor in found.values()):
+            raise ConfigError("job.versions() needs at least one tensor, and nothing but tensors")
+        return found
+
+    def allocate(self, unwrap: Callable[[Any], Any]) -> None:
+        """Make the slots, before the state is restored."""
+        if isinstance(self._model, nn.Module):
+            self._model = unwrapped(unwrap(self._model))
+        for name, tensor in self._read().items():
+            is_weight = tensor.is_floating_point() and _is_weight(tensor, self._model)
+            self._dtypes[name] = dtype = (self._dtype if is_weight else None) or tensor.dtype
+            if not is_weight and not is_dtensor(tensor):  # a mask may be infinite, and is no poison
+                dtype = _INTEGERS.get(dtype.itemsize, dtype)
+            for index, slot in enumerate(self._slots):
+                like = tensor.detach()
+                copy = torch.zeros_like(like, dtype=dtype, memory_format=torch.contiguous_format)
+                slot[name] = self._tensors[f"{index}.{name}"] = copy
+
+    def _typed(self, index: int) -> dict[str, Tensor]:
+        """Return the tensors of a slot with their real dtypes."""
+        return {
+            name: tensor if tensor.dtype == self._dtypes[name] else tensor.view(self._dtypes[name])
+            for name, tensor in self._slots[index].items()
+        }
+
+    @torch.no_grad()
+    def _take(self, step: int) -> None:
+        """Copy the weights into the oldest slot."""
+        index, weights = self._steps.index(min(self._steps)), self._read()
+        if weights.keys() != self._dtypes.keys():
+            name = min(weights.keys() ^ self._dtypes.keys())
+            raise ConfigError(f"job.versions() needs the same tensors in each step, but not {name}")
+        for name, tensor in self._typed(index).items():
+            tensor.copy_(weights[name])
+        self._steps[index] = step
+        self._cached_names.pop(step, None)
+
+    def attach(self, name: str, context: ProcessContext, steps: Steps, publisher: Any) -> None:
+        """Add the versions to the steps, after the state was restored. Collective.
+
+        Args:
+            name: of this object in the state.
+            publisher: makes a `Publisher` for a directory.
+        """
+        if not (parent := self._directory or context.node_directory):
+            raise ConfigError("job.versions() needs directory= in a job without resilient-run")
+        if self._first < 0:
+            steps.check_finite()
+            with steps.sections.begin(name) as section:  # it adds the version to the restored step
+                self._take(steps.step)
+                self._first = steps.step
+                section.end()
+
+        def take_if_due() -> None:
+            if (context.step + 1) % self._every == 0:
+                steps.settle()  # the gate of an optimizer would not withhold this copy
+                context.protected.hold_step()
+                self._take(context.step + 1)
+
+        def step() -> int:
+            steps.begin_call()
+            return steps.step
+
+        self._cache = _Published(publisher(Path(parent, name)), steps.check_finite, step)
+        context.protected.live.known_writes.learn(late=True)
+        steps.before_commit.append(take_if_due)
+        steps.between_steps.insert(0, self._publish)  # a task of `job.every` may give orders
+        steps.after_batches.insert(0, self._publish)
+        self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
+        self._publish()
+
+    def _publish(self) -> None:
+        """Write the files of the versions that have none. Collective."""
+        cache = self._cache
+        assert cache is not None
+        missing = [step for step in self._steps if step >= 0 and step not in cache.versions]
+        if not missing:
+            return
+        cache.check_finite()
+        cache.versions = {step: one for step, one in cache.versions.items() if step in self._steps}
+        for step in sorted(missing):
+            index = self._steps.index(step)
+            cache.publish(step, self._contents(index), grade_of(*self._slots[index].values()))
+        self._cached_names = {step: one.name for step, one in cache.versions.items() if one}
+        cache.publisher.remove_except(self._cached_names.values())
+
+    def _contents(self, index: int) -> Contents:
+        """Return the files of a version, in the layout of transformers or of PEFT."""
+        model, tensors = self._model, self._typed(index)
+        if isinstance(model, nn.Module) and hasattr(model, "peft_config"):
+            values = model.peft_config[_adapter_of(model)].to_dict()  # type: ignore[index,union-attr]
+            text = json.dumps(values, default=sorted, sort_keys=True, indent=2)
+            return Contents(
+                tensors, "adapter_model", {"adapter_config.json": text}, may_split=False
+            )
+        to_text = getattr(getattr(model, "config", None), "to_json_string", None)
+        return Contents(tensors, "model", {"config.json": to_text()} if to_text else {})
+
+
+class _Published:
+    """The versions that have files in this call of the train function.
+
+    Attributes:
+        versions: by step. None: the weights are not finite, and the job has let this pass.
+    """
+
+    def __init__(
+        self, publisher: Publisher, check_finite: Callable[[], None], step: Callable[[], int]
+    ) -> None:
+        self.publisher, self.check_finite, self.step = publisher, check_finite, step
+        self.versions: dict[int, WeightVersion | None] = {}
+        self._num_published = 0
+
+    def adopt(self, names: dict[int, str]) -> None:
+        """Take the files that an earlier call has left for all ranks. Collective."""
+        paths = {step: self.publisher.directory / name for step, name in names.items()}
+        lacks = [not (names[step] and path.is_dir()) for step, path in paths.items()]
+        for (step, path), is_missing in zip(
+            paths.items(), self.publisher.maxima(lacks), strict=True
+        ):
+            if not is_missing:
+                self.versions[step] = WeightVersion(path.name, path, step)
+
+    def publish(self, step: int, contents: Contents, grade: int) -> None:
+        """Write the files of a version, unless any rank has a part that is not finite."""
+        digest = 0
+        if self._num_published < _NUM_COMPARED:
+            whole = {key: value for key, value in contents.tensors.items() if not is_dtensor(value)}
+            layout = [(key, value.shape) for key, value in contents.tensors.items()]
+            digest = digest_of(repr((layout, checksums_of(whole))).encode()) >> 1
+        self._num_published += 1
+        worst, highest, negated_lowest = self.publisher.maxima([grade, digest, -digest])
+        if worst != FINITE:
+            self.versions[step] = None
+        elif highest != -negated_lowest:
+            raise ConfigError(
+                "the ranks have given job.versions() different tensors, such as the stages of a "
+                "pipeline or the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
+            )
+        else:
+            path = self.publisher.write(contents)
+            self.versions[step] = WeightVersion(path.name, path, step)
+
+
+def _is_weight(tensor: Tensor, model: Any) -> bool:
+    return isinstance(tensor, nn.Parameter) or isinstance(model, Mapping)
+
+
+def _adapter_of(model: Any) -> str:
+    """Return the name of the only active adapter of PEFT."""
+    active = model.active_adapters
+    names = active() if callable(active) else active
+    if len(names) != 1:
+        raise ConfigError("job.versions() needs exactly one active adapter: pass a dict of tensors")
+    return str(names[0])
