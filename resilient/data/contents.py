@@ -145,15 +145,20 @@ def describe_samples(indices: Sequence[Any]) -> str:
     return f"the samples {shown}" + (f" and {more} more" if more > 0 else "")
 
 
-def copy_batch(data: Any) -> Any:
-    """Return a deep copy, or the batch itself if it has none. A view leaves its base behind."""
+def deep_copy(data: Any) -> Any:
+    """Return a deep copy of a batch. A view leaves its base behind."""
     copies = {
         id(leaf): leaf.detach().clone().requires_grad_(leaf.requires_grad)
         for leaf in _deep_leaves(data, _MAX_DEPTH)
         if isinstance(leaf, Tensor)
     }
+    return copy.deepcopy(data, copies)
+
+
+def copy_batch(data: Any) -> Any:
+    """Return a deep copy, or the batch itself if it has none."""
     try:
-        return copy.deepcopy(data, copies)
+        return deep_copy(data)
     except Exception:
         return data
 

@@ -29,6 +29,7 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.contents import BatchChecksum, describe_samples
 from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.lookahead import LoadInputs, Window, own_copy
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import FORK, Loader, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.data.samples import checksum_of_samples
@@ -70,11 +71,13 @@ class _Random(NamedTuple):
         workers: None if there are no data workers.
         ahead: see `ReadAhead.generators`.
         draw: the generators of the `DrawStart`, if it `is_own`.
+        later: see `Window.inputs`.
     """
 
     workers: WorkerRandom | None = None
     ahead: Sequence[Generators] = ()
     draw: Generators | None = None
+    later: Sequence[LoadInputs] = ()
 
 
 class _Newest(NamedTuple):
@@ -251,6 +254,7 @@ class Indexed:
         self.base_seed: int | None = None
         self._hooks, self._prefetcher, self._place = hooks, prefetcher, place
         self._ahead: ReadAhead[WorkerRandom | None] | None = None
+        self._window = Window(hooks, is_seeded=division.exact)
         self._next_number = 0  # of the request whose batch leaves the prefetcher next
         self._random = self._random_before = _Random()  # the latter is for `take_back`
         is_batched = plain.batch_sampler is not None
@@ -484,12 +488,12 @@ class Indexed:
         trains = self._hooks.protected
         data = self._hooks.own_state if trains else b""
         saved = _decode(data, _Own).random if data else self._random
-        ahead = saved.ahead if position.num_before else ()
+        own = _Random(ahead=saved.ahead, later=saved.later) if position.num_before else _Random()
         if self._workers is None:
-            return _Random(None, ahead)
+            return own
         if saved.workers is not None and (position.num_before or self._is_persistent):
             base_seed, states = saved.workers
-            return _Random(WorkerRandom(base_seed, states or {} if trains else None), ahead)
+            return own._replace(workers=WorkerRandom(base_seed, states or {} if trains else None))
         if not position.num_before and not (self._is_persistent and self.base_seed is None):
             self._hooks.writes.moments[FORK] = self._hooks.writes.copied()
         if self.base_seed is not None:
@@ -497,7 +501,7 @@ class Indexed:
         else:  # the seed was drawn before a fault, and the small state of this rank is gone
             base_seed = mix(self.division.seed, self.division.replica, *position)
             self._workers.names_draws = not trains
-        return _Random(WorkerRandom(base_seed, {} if trains else None), ahead)
+        return own._replace(workers=WorkerRandom(base_seed, {} if trains else None))
 
     @property
     def carries_draws(self) -> bool:
@@ -534,12 +538,14 @@ class Indexed:
         """Return the pass whose requests end where a run of skipped steps may begin or end.
 
         A step of the job can take several global batches, so only the earliest place is known.
+        It moves on before a list of `lookahead` reaches it, or else a fault would change that list.
         """
-        if substitute == current.substitute and current.stop and step < current.stop:
-            return current
-        self._end_reading_ahead()
         skips = self._hooks.next_skips
         stop = min(step + (skips.start or skips.stop or current.num_steps), current.num_steps)
+        is_far = step + self.division.lookahead < (current.stop or 0)
+        if substitute == current.substitute and (is_far or stop == current.stop):
+            return current
+        self._end_reading_ahead()
         return replace(current, substitute=substitute, stop=stop)
 
     def load(self, position: Position, microbatch: Microbatch) -> Any:
@@ -560,6 +566,18 @@ class Indexed:
             self._keep(_Random(workers, ahead.generators))
         self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
         return data
+
+    def load_list(self, position: Position, microbatch: Microbatch, num_later: int) -> list[Any]:
+        current, request = self._pass, self._requests[microbatch.number]
+        assert current is not None
+        began_ns, before = time.perf_counter_ns(), self._random
+        requests = list(itertools.islice(current.requests(request.number), 1 + num_later))
+        batches, workers = self._window.take(
+            requests, functools.partial(self._load, current), before.workers, before.later
+        )
+        self._keep(_Random(workers, later=self._window.inputs))
+        self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
+        return batches
 
     def _read_ahead(
         self, prefetcher: Prefetcher, current: _Pass, first: int, *, is_filled: bool = False
@@ -598,7 +616,7 @@ class Indexed:
         newest = self._before(current.epoch, request, workers) if is_noted else None
         try:
             data, workers = self._get(request, current.requests, workers)
-        except Exception as error:  # a prefetcher may be some steps ahead
+        except Exception as error:  # a prefetcher or a list may be some steps ahead
             first = next(iter(self._requests.values()), request).number
             num_ahead = max(request.number - first, 0) // current.dealer.num_microbatches(
                 current.accumulate
@@ -629,18 +647,23 @@ class Indexed:
             indices = [index for batch in indices for index in batch]
         return describe_samples(indices)
 
-    def peek(self, epoch: int, substitute: int | None = None) -> Any:
-        position = Position(epoch, 0)
-        current = replace(self._draw(position, is_alone=True), substitute=substitute, stop=1)
+    def peek(self, epoch: int, substitute: int | None, num_later: int) -> list[Any]:
+        current = self._draw(position := Position(epoch, 0), is_alone=True)
+        stop = 1 + num_later // current.dealer.num_microbatches(current.accumulate)
+        current = replace(current, substitute=substitute, stop=min(stop, current.num_steps))
         try:
-            request = next(current.requests(0))
-            return self._load(current, request, self._random_at(position).workers)[0]
+            batches, workers = [], self._random_at(position).workers
+            for request in itertools.islice(current.requests(0), 1 + num_later):
+                data, workers = self._load(current, request, workers)
+                batches.append(own_copy(data) if num_later else data)
+            return batches
         finally:
             self.end_pass()
 
     def end_pass(self, *, is_final: bool = False) -> None:
         """Stop the data workers, unless they are persistent and the loader may be read again."""
         self._end_reading_ahead()
+        self._window.clear()
         if self._workers is not None and (is_final or not self._is_persistent):
             self._workers.close()
 

@@ -26,6 +26,7 @@ class Division:
         is_summed: see `Dealer`.
         fills_steps: the last step of iterable data is padded to `accumulate` rounds, as it
             always is with `exact`.
+        lookahead: the largest `num_later` that the source gets.
     """
 
     batch_size: int | None
@@ -42,6 +43,7 @@ class Division:
     size_multiple: int = 1
     is_summed: bool = False
     fills_steps: bool = False
+    lookahead: int = 0
 
     @property
     def num_shards(self) -> int:
@@ -98,11 +100,16 @@ class Source(Protocol):
     def load(self, position: Position, microbatch: Microbatch) -> Any:
         """Return the data of a microbatch of the newest global batch."""
 
+    def load_list(self, position: Position, microbatch: Microbatch, num_later: int) -> list[Any]:
+        """Return the data of a microbatch, and of up to `num_later` next ones; see lookahead.py.
+        This takes the place of `load` in a whole pass."""
+
     def describe(self, position: Position) -> str:
         """Return in words which samples this rank has of the newest global batch."""
 
-    def peek(self, epoch: int, substitute: int | None = None) -> Any:
-        """Return the data of this rank's first microbatch of an epoch, without a collective."""
+    def peek(self, epoch: int, substitute: int | None, num_later: int) -> list[Any]:
+        """Return the data of this rank's first microbatch of an epoch, and of up to `num_later`
+        next ones, without a collective."""
 
     def largest_batch(self, num_replicas: int) -> int:
         """Return the number of samples in the largest local batch, with so many replicas."""

@@ -1,8 +1,8 @@
 """The loader of `job.loader(loader)`, which keeps the script's own data pipeline as it is.
 
-Each rank reads its own iterable at the moments at which the script would. Nothing is divided, read
-ahead, seeded, padded or weighted. So the job must keep its number of ranks. reader.py finds the
-position after a fault.
+Each rank reads its own iterable at the moments at which the script would. Nothing is divided,
+seeded, padded or weighted, and only `lookahead=` reads ahead. So the job must keep its number of
+ranks. reader.py finds the position after a fault.
 
 The last step of an epoch is announced if the loader has the same length on all ranks. The ranks
 compare this after the first step of each pass, which is the only collective of a healthy epoch.
@@ -30,6 +30,7 @@ from torch.utils.data import (
 from resilient.data import libraries
 from resilient.data.contents import describe_samples
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
+from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
 from resilient.data.splitting import takes
 from resilient.data.variables import parts_in
@@ -158,14 +159,16 @@ class KeptLoader(StandIn, Replicated):
         iterable: Any,
         *,
         accumulate: int = 1,
+        lookahead: int | None = None,
         num_replicas: int | None = None,
         state_every: int = 100,
     ) -> None:
         """Create a loader for one rank. `Job.loader` describes the arguments and the errors."""
         check_numbers(accumulate=accumulate, num_replicas=num_replicas, state_every=state_every)
+        check_lookahead(lookahead)
         self.step_due, self.is_at_end, self.first_world_size = True, False, context.replica[1]
         self._context, self._hooks, self._name = context, context.hooks, ""
-        self._accumulate, self._state_every = accumulate, state_every
+        self._accumulate, self._state_every, self._lookahead = accumulate, state_every, lookahead
         self._reader: LoaderReader = None  # type: ignore[assignment]  # until `begin_training`
         self._way: Way | None = None  # until the position in the epoch is found
         self._num_done = self._num_given = 0  # batches before the newest step, and with it
@@ -202,8 +205,11 @@ class KeptLoader(StandIn, Replicated):
     # ------------------------------------------------------------ a pass
 
     def __iter__(self) -> Iterator[Any]:
+        # Accelerate would end its accumulation when the last batch is read ahead.
+        if self._lookahead is not None and hasattr(self.iterable, "end_of_dataloader"):
+            raise ConfigError(NOT_PREPARED)
         if not self._hooks.protected:
-            return self._evaluation(iterator_of(self.iterable, 0))
+            return self._evaluation(as_lists(iterator_of(self.iterable, 0), self._lookahead))
         # Torch draws a seed in this call, and not at the first batch.
         opened = [] if self.num_done or self._is_looping else [self._reader.open()]
         return _KeptPass(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
@@ -248,18 +254,25 @@ class KeptLoader(StandIn, Replicated):
             log = reader.passes[-1]
             used, batch = log.used or log.reads, reader.read()
             log.used = used if self._hooks.is_after_batches else None
-            return batch
+            return self._item_of(batch)
         if self._way is not None or (self._num_given and reader.iterator is not None):
             batches = iterator_of(self.iterable, self._hooks.epoch)
             for _ in range(reader.passes[-1].num_early):
                 with suppress(Exception):  # the batch belongs to a skipped step
                     next(batches)
-            return next(batches, END)
+            return next(as_lists(batches, self._lookahead), END)
         reader.adopt(opened.pop() if opened else reader.open())
         batch = reader.for_loop(reader.read())
         reader.passes[-1].used = Reads()
         reader.drop()
-        return batch
+        return self._item_of(batch)
+
+    def _item_of(self, batch: Any, index: int = 0) -> Any:
+        """Return what the loop gets for the newest read, which has this index in its step."""
+        if self._lookahead is None or batch is END or isinstance(batch, ReadError):
+            return batch
+        limit = num_in_sight(self._lookahead, self._hooks.next_skips, index, self._accumulate)
+        return [batch, *self._reader.queue.later(limit)]
 
     def _ask(self) -> bool:
         """Commit or hold the last step. Return whether the job may make another one."""
@@ -299,7 +312,7 @@ class KeptLoader(StandIn, Replicated):
                     batch = self._begin_step(before)
                     size = len(batch.microbatches)
                 hooks.begin_microbatch(batch, index)
-                index += 1
+                data, index = self._item_of(data, index), index + 1
                 self._num_given, self.step_due = reader.num_read, index == size
                 data, _ = hooks.deliver(data)
             yield data
@@ -403,10 +416,12 @@ class KeptLoader(StandIn, Replicated):
             return
         if reader.why_no_state or time.monotonic() - self._began_s > LONG_PASS_S:
             self._has_warned, why = True, reader.why_no_state or "it has none"
+            advice = "give it a small state_dict() of plain values, or "
+            if reader.lookahead:
+                why, advice = "lookahead= reads it ahead", ""
             self._say(
                 f"a recovery would read all batches of this epoch again, because the job cannot "
-                f"keep a state of {self._name} ({why}). To avoid this, give it a small "
-                f"state_dict() of plain values, or pass {self._REBUILD}"
+                f"keep a state of {self._name} ({why}). To avoid this, {advice}pass {self._REBUILD}"
             )
 
     # ------------------------------------------------------------ after a fault
@@ -429,7 +444,7 @@ class KeptLoader(StandIn, Replicated):
         hooks, iterable, self._name = self._hooks, self.iterable, name
         reader = self._reader = LoaderReader(
             iterable, lambda epoch: iterator_of(iterable, epoch), hooks, self._accumulate,
-            self._state_every,
+            self._state_every, self._lookahead or 0,
         )  # fmt: skip
         if is_over:
             return

@@ -26,6 +26,7 @@ from torch.utils.data import DataLoader
 from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.libraries import is_stateful, refuse_rebuilding
+from resilient.data.lookahead import NOT_PREPARED, check_lookahead, num_in_sight
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
 from resilient.data.sources import Shards
@@ -159,6 +160,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         batch_size: int | None,
         *,
         accumulate: int = 1,
+        lookahead: int | None = None,
         max_batch_size: int | None = None,
         whole_batches: bool = False,
         equal_batches: bool = False,
@@ -177,6 +179,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
+        _check_lookahead(lookahead, prefetcher)
         check_numbers(
             batch_size=batch_size,
             accumulate=accumulate,
@@ -206,7 +209,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
             context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
             is_summed=self._normalization is Normalization.STEP,
-            fills_steps=isinstance(self, FrameworkLoader),
+            fills_steps=isinstance(self, FrameworkLoader), lookahead=lookahead or 0,
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
         self._pin = (
@@ -241,6 +244,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         # See `Source.batch`. These are for the first global batch of the epoch, and the newest one.
         self._first_substitute: int | None = None
         self._substitute: int | None = None
+        self._gives_lists = lookahead is not None
+        self._first_num_later = 0  # see `_num_later`; this is for the first batch of the epoch
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self._has_read = False
         self.wrapper: Wrapper | None = None
@@ -306,6 +311,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         return min(num_done, len(self.source)) if isinstance(self.source, Indexed) else num_done
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
+        if self._gives_lists and self.would_read_ahead:
+            raise ConfigError(NOT_PREPARED)
         if self.wrapper is not None and (batches := self.wrapper.evaluation()):
             return batches
         self._draw_seed()
@@ -328,16 +335,13 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if not hooks.protected:
             self.end_epoch()
         if not hooks.begin_pass():
-            substitute = self._first_substitute if self._num_taken else self._next_substitute()
-            with hooks.writes.reading():
-                data = self.source.peek(hooks.epoch, substitute)
-            yield self._place(data)
+            yield self._place(self._peek())
             raise ConfigError(READ_TWICE)
         try:
             for position, batch in self._global_batches():
                 weighted = self._weighted(batch, self._normalization)
                 for index, microbatch in enumerate(batch.microbatches):
-                    data = self._load(position, microbatch)
+                    data = self._load(position, microbatch, index)
                     hooks.begin_microbatch(weighted, index)
                     self._is_step_due = index == len(batch.microbatches) - 1
                     data = data if self._reads_ahead else self._place(data)
@@ -351,6 +355,15 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         finally:
             self.close(is_final=False)
         hooks.end_pass()
+
+    def _peek(self) -> Any:
+        """Return the first item of the epoch, on which the script does not train."""
+        substitute, num_later = self._first_substitute, self._first_num_later
+        if not self._num_taken:
+            substitute, num_later = self._next_substitute(), self._num_later(0)
+        with self._hooks.writes.reading():
+            batches = self.source.peek(self._hooks.epoch, substitute, num_later)
+        return batches if self._gives_lists else batches[0]
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
         """Yield the remaining global batches of the epoch. Each request commits the last step."""
@@ -373,7 +386,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     def _batch_at(self, position: Position) -> GlobalBatch | None:
         self._substitute = self._next_substitute()
         if not position.num_before:
-            self._first_substitute = self._substitute
+            self._first_substitute, self._first_num_later = self._substitute, self._num_later(0)
         writes, is_indexed = self._hooks.writes, isinstance(self.source, Indexed)
         is_resumed, self._has_read = not self._has_read, self._hooks.protected
         with writes.reading(is_batch=not is_indexed):
@@ -387,14 +400,23 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
                 self._name_late_writes()
             return self.source.batch(position, self._substitute)
 
-    def _load(self, position: Position, microbatch: Microbatch) -> Any:
+    def _load(self, position: Position, microbatch: Microbatch, index: int) -> Any:
+        """Return the item of the loop for the local batch with this index in its step."""
         with self._hooks.writes.reading():
+            if self._gives_lists:
+                return self.source.load_list(position, microbatch, self._num_later(index))
             data = self.source.load(position, microbatch)
         if self.would_read_ahead and getattr(self.source, "shares_generator", False):
             self._name_other_numbers(
                 "it shares a generator with the training, and Accelerate would load it earlier"
             )
         return data
+
+    def _num_later(self, index: int) -> int:
+        """Return how many batches may follow the one with this index of the step in its list."""
+        if not (lookahead := self.source.division.lookahead):
+            return 0
+        return num_in_sight(lookahead, self._hooks.next_skips, index, self.source.num_per_step)
 
     def _name_other_numbers(self, why: str) -> None:
         if not (self.source.division.replica or self.source.division.exact):
@@ -604,6 +626,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         return {
             "num_taken": self._num_taken,
             "first_substitute": self._first_substitute if self._num_taken else None,
+            "first_num_later": self._first_num_later if self._num_taken else 0,
             "substitute": self._substitute if self._num_taken else None,
             **self._identity(),
             **self.source.state_dict(),
@@ -636,6 +659,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self._note_changes([f"the loader's {its}" for its in changes])
         self._num_taken, self.is_at_end = state["num_taken"], False
         self._first_substitute, self._substitute = state["first_substitute"], state["substitute"]
+        self._first_num_later = state.get("first_num_later", 0)
         # The saved positions of iterable data count batches, so other batches begin without them.
         if not changes or (has_same_data and isinstance(self.source, Indexed)):
             self.source.load_state_dict(state)
@@ -723,6 +747,15 @@ def _check_options(options: dict[str, Any]) -> None:
         raise ConfigError(f"num_workers must be 0 or more, not {num_workers!r}")
 
 
+def _check_lookahead(lookahead: int | None, prefetcher: Prefetcher | None) -> None:
+    check_lookahead(lookahead)
+    if lookahead is not None and prefetcher is not None:
+        raise ConfigError(
+            f"job.loader() cannot rebuild this {type(prefetcher.iterable).__name__} with "
+            "lookahead=, because both read ahead: pass its DataLoader, and do its work in the loop"
+        )
+
+
 def _check_division(division: Division, is_iterable: bool) -> None:
     is_whole = division.exact or division.whole_batches
     if division.equal_batches and (is_whole or is_iterable or division.batch_size is None):
@@ -781,7 +814,7 @@ class FrameworkLoader(JobLoader):
             self._batch, self._num_begun = batch, 0
             last_start = -1
             for index, microbatch in enumerate(batch.microbatches):
-                data = self._load(position, microbatch)
+                data = self._load(position, microbatch, index)
                 is_again = not microbatch.num_samples or microbatch.start == last_start
                 last_start = microbatch.start
                 self._is_step_due = index == len(batch.microbatches) - 1

@@ -37,6 +37,7 @@ from msgspec.structs import replace
 from resilient.data import libraries
 from resilient.data.contents import BatchChecksum, copy_batch
 from resilient.data.interfaces import Hooks
+from resilient.data.lookahead import BatchQueue
 from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
@@ -191,6 +192,7 @@ class LoaderReader:
         is_unproven: the newest batches were repeated, but not all of those before them.
         held: empty, or the result of the newest read if the loop gets each batch one read late.
             A recovery then produces it again.
+        queue: the batches after the newest read, if there is a `lookahead`. A read fills it first.
 
     Args:
         begin: returns a new iterator of the loader for an epoch.
@@ -204,10 +206,12 @@ class LoaderReader:
         hooks: Hooks,
         per_step: int,
         state_every: int,
+        lookahead: int = 0,
     ) -> None:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
         self.held: list[Any] = []
+        self.queue, self.lookahead, self._names_dropped = BatchQueue(lookahead), lookahead, True
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
         self._parts = self.variables.parts.values()
@@ -285,6 +289,13 @@ class LoaderReader:
                 "an epoch has ended within its first skipped steps, which were read ahead. If the "
                 f"loader goes on across epochs, up to {len(self._early)} more batches are left out"
             )
+        if self._clear_queue() and self.passes[-1].num_used and self._names_dropped:
+            self._names_dropped = False
+            say(
+                "an epoch has ended before the batches that lookahead= has read ahead. If the "
+                "loader goes on across epochs, they are left out. To avoid this, let the loader "
+                "end the epoch, or pass a generator, which keeps them"
+            )
         self._early, self._substitute = deque(), END
         if 0 in (skips := self._hooks.next_skips):
             opened.log.num_early = skips.stop * self._per_step
@@ -292,6 +303,10 @@ class LoaderReader:
         self.iterator, self._opened, self._left = opened.iterator, opened, opened.after
         self._scalars, self._next_state = None, 1
         self._encode_earlier()
+
+    def _clear_queue(self) -> int:
+        """Return how many batches a new pass drops. A generator goes on with these batches."""
+        return 0 if is_builtin_iterator(self._loader) else self.queue.clear()
 
     def read(self) -> Any:
         """Return the next batch of the newest pass, `END` or a `ReadError`."""
@@ -330,6 +345,8 @@ class LoaderReader:
     def _next(self) -> Any:
         try:
             with self._hooks.writes.reading(), self._watch.reading(self.iterator):
+                if self.lookahead:
+                    return self.queue.take(self.iterator, END)
                 return next(self.iterator, END)
         except DataWorkerDied as died:
             self._hooks.blame(died, f"a batch near number {self.num_read}", None)
@@ -382,6 +399,8 @@ class LoaderReader:
 
     def _read_state(self, index: int) -> _Bookmark | None:
         """Return the state if one is due. The data workers have then made equally many batches."""
+        if self.lookahead:  # the state would be that after the queue
+            return None
         if index < self._next_state or index % self._num_workers or self._unverified or self._early:
             return None
         self._next_state = index + self._state_every
@@ -505,7 +524,8 @@ class LoaderReader:
         if batch is END:
             has_ended = index < log.length if log.length else is_near
         else:
-            has_ended = is_near and not self._early and not are_all_working(self.iterator)
+            may_rest = self._early or self.queue.has_ended
+            has_ended = is_near and not may_rest and not are_all_working(self.iterator)
         if has_ended:
             error = ConfigError(
                 f"the loader does not go on after the error of its batch {failed} in epoch "
@@ -646,6 +666,7 @@ class LoaderReader:
         reads = bookmark.reads if bookmark else Reads()
         is_complete = log.complete_from <= reads.num
         changes = self._open_again(log, bookmark)
+        self._clear_queue()
         self._early, self._substitute = deque(), END
         for index in range(reads.num, stop):
             self._hooks.progress()

@@ -24,6 +24,7 @@ with the right batch. If they do not, the shards that have loaded a state read t
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -34,6 +35,7 @@ from msgspec.structs import replace
 
 from resilient.data.contents import copy_batch, copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.lookahead import own_copy
 from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
@@ -244,12 +246,7 @@ class Stream:
         for number in numbers:
             old = self._records.get(number, _NO_RECORD)
             shard = shards.setdefault(number, OpenShard(number))
-            *batches, ahead = (
-                None
-                if old.length is not None and index >= old.length
-                else shard.read(position.epoch, index, old.saved, options)
-                for index in range(start, stop + 1)
-            )
+            *batches, ahead = _read_run(shard, old, position.epoch, range(start, stop + 1), options)
             by_shard.append(batches)
             aheads.append(ahead)
             has_ended = ahead is None and old.length is None
@@ -332,18 +329,63 @@ class Stream:
             self._hooks.blame(error, self.describe(position))
             raise
 
+    def load_list(self, position: Position, microbatch: Microbatch, num_later: int) -> list[Any]:
+        data, began_ns = own_copy(self.load(position, microbatch)), time.perf_counter_ns()
+        contents = self._contents_from(position, self._shards, self._records)
+        later = self._later(contents, microbatch.start, num_later)
+        self._hooks.loaded(began_ns, 0)
+        return [data, *later]
+
+    def _contents_from(
+        self, position: Position, shards: Shards, records: dict[int, _Record]
+    ) -> Iterator[tuple[list[ShardBatch], int]]:
+        """Yield the content and the seed of each microbatch from this step on, until a shard of
+        this replica leaves one empty. Only a collective could tell what follows then."""
+        division, options = self.division, self._read_options()
+        for step in itertools.count(position.num_before):
+            indices = range(step * division.accumulate, (step + 1) * division.accumulate)
+            by_shard = []
+            for number in self._numbers:
+                shard = shards.setdefault(number, OpenShard(number))
+                record = records.get(number, _NO_RECORD)
+                with self._set_apart():
+                    by_shard.append(_read_run(shard, record, position.epoch, indices, options))
+            groups = self._grouped(by_shard) or [[]]
+            for start in range(self.num_per_step):
+                if not (batches := groups[place := start % len(groups)]):
+                    return
+                yield batches, mix(batch_seed(division.seed, position.epoch, step), place)
+
+    def _later(
+        self, contents: Iterator[tuple[list[ShardBatch], int]], current: int, num_later: int
+    ) -> list[Any]:
+        """Return copies of the data after the microbatch with the index `current`. They end before
+        an error of `collate_fn`, which `load` raises in the step that deserves the blame."""
+        found: list[Any] = []
+        wanted = itertools.islice(contents, current + 1, current + 1 + num_later)
+        for batches, seed in wanted if num_later else ():
+            if batches[0].error is not None:
+                break
+            try:
+                data = self._join(batches, seed)
+            except Exception:
+                break
+            found.append(own_copy(data))
+        return found
+
     def describe(self, position: Position) -> str:
         first = position.num_before * self.division.accumulate
         batches = range(first, first + self.division.accumulate)
         numbers = (", ".join(map(str, its)) for its in (batches, self._numbers))
         return "batch {} in shard {}".format(*numbers)
 
-    def peek(self, epoch: int, substitute: int | None = None) -> Any:
+    def peek(self, epoch: int, substitute: int | None, num_later: int) -> list[Any]:
         numbers = self._numbers if self._joins else self._numbers[:1]
         with self._set_apart():
             found = [self._read_first(number, epoch, substitute or 0) for number in numbers]
             batches = [batch for batch in found if batch] or [self._first_batch()]
-        return self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
+        data = self._join(batches, mix(batch_seed(self.division.seed, epoch, 0), 0))
+        return [data, *self._later(self._contents_from(Position(epoch, 0), {}, {}), 0, num_later)]
 
     def _join(self, batches: list[ShardBatch], seed: int) -> Any:
         """Return the data of one microbatch, in containers that the script may change."""
@@ -382,7 +424,8 @@ class Stream:
             self._splitter,
             Cut(division.num_shards, division.batch_size, collates=not self._joins),
             division.seed,
-            num_kept=3 * division.accumulate + 1,  # the step before, and a provisional one
+            # Besides the current step, these are the step before, a provisional one and a list.
+            num_kept=(3 + division.lookahead) * division.accumulate + 1,
             save_every=self._state_every * division.accumulate,
             hooks=self._hooks,
         )
@@ -417,6 +460,18 @@ class Stream:
         except msgspec.MsgspecError as error:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
         self._is_checked |= bool(self._records)
+
+
+def _read_run(
+    shard: OpenShard, record: _Record, epoch: int, indices: range, options: ReadOptions
+) -> list[ShardBatch | None]:
+    """Return these batches of a shard, with None for those after its end."""
+    return [
+        None
+        if record.length is not None and index >= record.length
+        else shard.read(epoch, index, record.saved, options)
+        for index in indices
+    ]
 
 
 def _copies(batches: Iterable[ShardBatch | None]) -> list[ShardBatch]:

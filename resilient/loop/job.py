@@ -139,6 +139,7 @@ class Job:
         shuffle: bool = False,
         *,
         accumulate: int = 1,
+        lookahead: int | None = None,
         rebuild: bool | None = None,
         max_batch_size: int | None = None,
         whole_batches: bool = False,
@@ -172,6 +173,9 @@ class Job:
             shuffle: whether the order of a map-style data set changes in each epoch.
             accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
                 number, as with `DistributedDataParallel`.
+            lookahead: each item of the loop is then a list of the current batch and copies of up
+                to so many next batches of this rank. Only the first one counts for the position.
+                A list ends with its epoch, and before a skipped step.
             rebuild: build a loader from the arguments of your DataLoader, instead of keeping it.
                 It may be in a prefetcher, which makes one batch of each of its batches. This
                 follows from the next three arguments and from `exact=True`. A plain DataLoader
@@ -219,6 +223,7 @@ class Job:
                 KeptIterator if is_builtin_iterator(dataset) else KeptLoader,
                 dataset,
                 accumulate=accumulate,
+                lookahead=lookahead,
                 num_replicas=num_replicas,
                 state_every=state_every,
             )
@@ -228,6 +233,7 @@ class Job:
             1 if batch_size is ... else batch_size,
             shuffle=shuffle,
             accumulate=accumulate,
+            lookahead=lookahead,
             max_batch_size=max_batch_size,
             whole_batches=whole_batches,
             equal_batches=equal_batches,

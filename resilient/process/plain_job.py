@@ -28,7 +28,9 @@ from resilient.adapter import registry as adapters
 from resilient.checks.recorder import Recorder, simplify_layers
 from resilient.data.kept import StandIn, in_own_loader, is_own_loader, iterator_of
 from resilient.data.loader import arguments_of
+from resilient.data.lookahead import BatchQueue, as_lists, check_lookahead
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
+from resilient.data.reader import is_builtin_iterator
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.frameworks import fabric
@@ -98,9 +100,11 @@ class PlainJob:
         shuffle: bool = False,
         *,
         accumulate: int = 1,
+        lookahead: int | None = None,
         seed: int = 0,
         **options: Any,
     ) -> Any:
+        check_lookahead(lookahead)
         known = signature(DataLoader.__init__).parameters
         has_arguments = batch_size is not ... or shuffle or not known.keys().isdisjoint(options)
         rebuild = any(map(options.get, _REBUILDING))
@@ -109,7 +113,9 @@ class PlainJob:
             dataset = in_own_loader(dataset, batch_size, shuffle, of_torch)
         if not rebuild and is_own_loader(dataset, has_arguments):
             adapters.accept_kept_loaders()
-            return PlainKeptLoader(dataset, accumulate, self.world_size, lambda: self._epoch)
+            return PlainKeptLoader(
+                dataset, accumulate, lookahead, self.world_size, lambda: self._epoch
+            )
         batch_size = 1 if batch_size is ... else batch_size
         if (prefetcher := Prefetcher.find(dataset)) is not None:
             dataset = prefetcher.plain
@@ -127,7 +133,7 @@ class PlainJob:
             options[name] = DividedSampler(sampler)
         loader: Any = PlainLoader(dataset, batch_size, **options)
         loader.accumulate, loader.first_world_size = accumulate, self.world_size
-        loader.prefetcher = prefetcher
+        loader.lookahead, loader.prefetcher = lookahead, prefetcher
         return loader
 
     def epochs(self, num_epochs: int | None = None, *, max_steps: int | None = None) -> Any:
@@ -251,13 +257,14 @@ class PlainLoader(WithPrefetcher, DataLoader):
     """Torch's DataLoader, with the attributes that a script may read from `job.loader`."""
 
     accumulate = 1
+    lookahead: int | None = None
     num_done, batch_weight, step_due, is_at_end = 0, 0, True, False
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         batches: Iterator[Any] = super().__iter__()
         if self.prefetcher is not None:
             batches = self.prefetcher.over(batches, len(self))
-        for number, batch in enumerate(batches, 1):
+        for number, batch in enumerate(as_lists(batches, self.lookahead), 1):
             self.is_at_end = number == len(self)
             self.step_due = self.is_at_end or number % self.accumulate == 0
             size = self.batch_size or 1
@@ -273,13 +280,24 @@ class PlainKeptLoader(StandIn):
     num_done, batch_weight, step_due, is_at_end = 0, 1.0, True, False
 
     def __init__(
-        self, iterable: Any, accumulate: int, world_size: int, epoch: Callable[[], int]
+        self,
+        iterable: Any,
+        accumulate: int,
+        lookahead: int | None,
+        world_size: int,
+        epoch: Callable[[], int],
     ) -> None:
         self.first_world_size, self._accumulate, self._epoch = world_size, accumulate, epoch
+        self._queue = None if lookahead is None else BatchQueue(lookahead)
         self.iterable = iterable
 
     def __iter__(self) -> Iterator[Any]:
-        return self._counted(iterator_of(self.iterable, max(0, self._epoch())))
+        batches = iterator_of(self.iterable, max(0, self._epoch()))
+        if self._queue is not None:
+            if not is_builtin_iterator(self.iterable):  # a generator goes on with these batches
+                self._queue.clear()
+            batches = self._queue.lists(batches)
+        return self._counted(batches)
 
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         length = None

@@ -24,6 +24,7 @@ from tests.jobs.equivalence.parts import (
     adam,
     fit,
     loss_of,
+    loss_of_list,
     net,
     parallel,
     update,
@@ -70,6 +71,14 @@ def kept_subclass(job):
             next(iter(loader))
 
     return fit(job, model, loader, before_epoch=before_epoch)
+
+
+@kept("rank=1,step=5 rank=0,step=10 rank=1,step=23,at=after-step", is_stopped=True)
+def kept_lookahead(job):
+    model, data = parallel(net(nn.Dropout(0.3))), Points()
+    torch.manual_seed(job.rank)
+    loader = job.loader(Reshuffling(data, 4, sampler=DistributedSampler(data)), lookahead=2)
+    return fit(job, model, loader, before_epoch=loader.set_epoch, loss=loss_of_list)
 
 
 class OwnShare(IterableDataset):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import copy
 import itertools
 import os
 import sys
@@ -43,14 +44,24 @@ class EveryNth:
         return len(self._whole) // dist.get_world_size()
 
 
+def lists_of(batches: Iterator[Any], lookahead: int) -> Iterator[list[Any]]:
+    """Yield each batch in a list with copies of the next ones."""
+    ready = list(itertools.islice(batches, lookahead))
+    while ready := [*ready, *itertools.islice(batches, 1)]:
+        yield [ready.pop(0), *copy.deepcopy(ready)]
+
+
 class Counted:
     """Counts the steps of the job, as the loop of a script for torchrun would."""
 
     step_due, num_done = True, 0
     commit: Callable[[], None]
+    lookahead: int | None = None
 
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
         """Return an iterator that also counts a step that is made after its end."""
+        if self.lookahead is not None:
+            batches = lists_of(batches, self.lookahead)
         generator = self._until_end(batches)
 
         def take(_: None) -> Any:
@@ -75,8 +86,8 @@ class CountedLoader(Counted, DataLoader):
 class OwnLoader(Counted):
     """The script's own loader, which the job keeps."""
 
-    def __init__(self, loader: Any, commit: Callable[[], None]) -> None:
-        vars(self).update(own=loader, commit=commit)
+    def __init__(self, loader: Any, commit: Callable[[], None], lookahead: int | None) -> None:
+        vars(self).update(own=loader, commit=commit, lookahead=lookahead)
 
     def __iter__(self) -> Any:
         return self._counted(iter(self.own))
@@ -109,10 +120,11 @@ class PlainJob:
     ) -> Any:
         for name in ("accumulate", "max_batch_size", "normalization", "state_every"):
             options.pop(name, None)
+        lookahead = options.pop("lookahead", None)
         if options.pop("rebuild", False) and isinstance(data, DataLoader):
             return type(data)(self._part_of(data.dataset), data.batch_size)
         if batch_size is ... and not (shuffle or options):
-            return data if _has_accelerator() else OwnLoader(data, self._commit_if_made)
+            return data if _has_accelerator() else OwnLoader(data, self._commit_if_made, lookahead)
         batch_size = 1 if batch_size is ... else batch_size
         if _has_accelerator():  # `accelerator.prepare` divides the loader
             return DataLoader(data, batch_size, shuffle, **options)
@@ -128,7 +140,7 @@ class PlainJob:
         elif not isinstance(options["sampler"], DistributedSampler):
             options["sampler"] = EveryNth(options["sampler"])
         loader = CountedLoader(data, batch_size, **options)
-        loader.commit = self._commit_if_made
+        loader.commit, loader.lookahead = self._commit_if_made, lookahead
         return loader
 
     def _part_of(self, stream: Any) -> Any:

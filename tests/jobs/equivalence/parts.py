@@ -66,6 +66,13 @@ def loss_of(model: Any, batch: Any) -> torch.Tensor:
     return F.cross_entropy(model(inputs.to(device())), labels.to(device()))
 
 
+def loss_of_list(model: Any, batches: list[Any]) -> torch.Tensor:
+    """Return a loss that depends on all batches of `lookahead=`, and change them in place."""
+    for _, inputs, _ in batches:
+        inputs += 0.1 * batches[-1][1].mean()
+    return loss_of(model, batches[0])
+
+
 def update(optimizer: torch.optim.Optimizer) -> None:
     optimizer.step()
     optimizer.zero_grad()

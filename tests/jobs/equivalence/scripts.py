@@ -33,6 +33,7 @@ from tests.jobs.equivalence.parts import (
     adam,
     fit,
     loss_of,
+    loss_of_list,
     net,
     parallel,
     sharded,
@@ -964,6 +965,37 @@ class Noisy(Points):
 def augmentation_in_the_rank(job):
     random.seed(job.rank)
     return fit(job, DDP(net()), job.loader(Noisy(), 4))
+
+
+class Drifting(Noisy):
+    """Also has a generator of its own, and a value that each step changes."""
+
+    def __init__(self):
+        super().__init__()
+        self.draw, self.shift = random.Random(0), 0.0
+
+    def input_of(self, index):
+        return super().input_of(index) + self.shift * self.draw.random()
+
+
+@row(
+    "rank=1,step=5 rank=0,step=10 rank=1,step=23,at=after-step rank=0,step=25",
+    also_in=("fsdp",),
+    is_stopped=True,
+    without=("resize",),
+    differs_on_fewer=RANDOM,
+    warns=(),
+)
+def lookahead(job):
+    random.seed(job.rank)
+    data = Drifting()
+
+    def loss(model, batches):
+        data.shift += 0.01
+        return loss_of_list(model, batches)
+
+    loader = job.loader(data, 4, shuffle=True, lookahead=2)
+    return fit(job, parallel(net(nn.Dropout(0.3))), loader, loss=loss)
 
 
 class Jitter:
