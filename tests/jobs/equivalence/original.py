@@ -8,9 +8,9 @@ each row. The results of a row go to the directory OUT/ROW-LAYOUT.
 from __future__ import annotations
 
 import contextlib
+import copy
 import gc
 import importlib
-import copy
 import itertools
 import os
 import sys
