@@ -132,6 +132,10 @@ class ServiceInstance:
                 self._tell_loss(num_failures)
                 await self._end(grace_s=0.0)
                 await asyncio.sleep(min(0.25 * (2**num_failures - 1), MAX_BACK_OFF_S))
+        except Exception as error:
+            self.defect = f"resilient-run cannot watch {spec.title} after {error!r}"
+            self.give_up("is not watched")
+            self._hooks.say(f"{self.defect}. Please report this bug")
         finally:
             await self._end(END_S)
 
@@ -165,6 +169,8 @@ class ServiceInstance:
                 await asyncio.sleep(TICK_S)
                 self._quiet_s += TICK_S * self.is_used
                 self._stalled_s += TICK_S
+                if probing.done():
+                    probing.result()  # only a bug can raise an error here
                 if why := self._why_ended() or self._why_hung():
                     self.give_up(why)
         finally:
@@ -300,7 +306,7 @@ async def _probe(spec: InstanceSpec, limit_s: float) -> ProbeAnswer:
             writer.close()
 
     try:
-        return await within(ask(), limit_s)
+        return await within(limit_s, ask())
     except ConnectionRefusedError:
         return ProbeAnswer.REFUSED
     except asyncio.TimeoutError:
