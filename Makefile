@@ -82,8 +82,14 @@ COUNT ?= 10000
 test-generated: $(VENV)/.dev ## compare COUNT generated scripts with plain torch, and count the outcomes
 	$(BIN)/python -m tests.generated --count $(COUNT) --by holder
 
-test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders) ## test Hugging Face Trainer, Accelerate, Lightning, and other optimizers and loaders
+test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders) llama-venv ## test Hugging Face Trainer, Accelerate, Lightning, and other optimizers and loaders
 	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
+
+# Without this program, the tests of examples/async_rl.py are skipped.
+llama-venv:
+	@test -e .venv-llama/.programs || ! command -v micromamba >/dev/null || { rm -rf .venv-llama && \
+	  micromamba create --quiet --yes --prefix $(abspath .venv-llama) --override-channels --channel conda-forge \
+	  'llama.cpp=9222=cpu*' && touch .venv-llama/.programs; }
 
 # They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
 test-large: large-venv ## test DeepSpeed (Python 3.11 or later)
@@ -202,7 +208,7 @@ bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs 
 	$(<D)/bin/python bench/ray_train.py
 
 clean: ## remove everything that these targets have created
-	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* python docs slurm kubernetes)
+	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* python llama docs slurm kubernetes)
 	rm -rf build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
@@ -212,7 +218,7 @@ FRAMEWORKS          := -e '.[dev,transformers,accelerate,lightning]' trl dataset
 PACKAGES.run        := -e '.[demo,etcd]'
 PACKAGES.dev        := -e '.[dev]'
 PACKAGES.ray        := -e '.[dev,ray]' 'ray[train]'
-PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft
+PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft gguf
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.megatron   := -e '.[dev,megatron]' $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material

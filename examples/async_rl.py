@@ -4,8 +4,9 @@ It needs `pip install '.[transformers]' gguf`, and the program llama-server. Thi
 ranks and two engines. It kills an engine, then kills a rank, and then freezes an engine:
 
     mkdir -p models
-    ENGINE='gen=llama-server --port {port} --models-dir models --models-max 1 -np 1 -t 1 --no-warmup'
-    resilient-run --standalone --nproc-per-node 2 --service "$ENGINE" --service "$ENGINE" \
+    ENGINE='gen=llama-server --port {port} --models-dir models --models-max 1 -np 1 -t 1
+    --no-warmup' resilient-run --standalone --nproc-per-node 2 --service "$ENGINE" --service
+    "$ENGINE" \
         --service-timeout 5 --inject kill:service=gen,step=10 --inject kill:rank=1,step=20 \
         --inject stop:service=gen,step=30 examples/async_rl.py
 
@@ -14,6 +15,7 @@ The last line is the same with and without these faults.
 
 import argparse
 import json
+import os
 import socket
 import time
 from pathlib import Path
@@ -30,11 +32,12 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 import resilient
 
-LAG = 2  # step n trains on rollouts of the weights after step n - LAG
+RATE, LAG = 2e-3, 2  # step n trains on rollouts of the weights after step n - LAG
+NUM_PROMPTS, BATCH = 100_000, 4
 GROUP, LENGTH = 8, 4  # completions for each prompt, and their tokens
 TOKENS = [*"0123456789", "<s>", "</s>", "<0x0A>"]  # llama.cpp needs a line break
 BEGIN, END = TOKENS.index("<s>"), TOKENS.index("</s>")
-MODELS = Path("models")
+MODELS = Path(os.environ.get("LLAMA_ARG_MODELS_DIR", "models"))  # the engines look there
 CONFIG = LlamaConfig(
     vocab_size=len(TOKENS),
     hidden_size=64,
@@ -152,12 +155,12 @@ def show_result(model: torch.nn.Module) -> None:
 @resilient.train
 def main(job: resilient.Job, num_steps: int, is_sharded: bool) -> None:
     model = make_model(job.device, is_sharded)
-    optimizer = torch.optim.Adam(model.parameters(), lr=2e-3)
+    optimizer = torch.optim.Adam(model.parameters(), lr=RATE)
     engines = job.service("gen", load=load)
     versions = job.versions(model, keep=LAG + 1)
-    loader = job.loader(range(num_steps * 4 * job.first_world_size), 4, lookahead=LAG)
+    loader = job.loader(range(NUM_PROMPTS), BATCH, lookahead=LAG)
     job.protect(model=model, optimizer=optimizer, loader=loader, versions=versions)
-    for _ in job.epochs(1):
+    for _ in job.epochs(max_steps=num_steps):
         for batches in loader:  # the prompts of this step, and those of the next LAG steps
             orders = []
             for ahead, prompts in enumerate(batches):  # an order that is known does not run again

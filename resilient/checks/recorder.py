@@ -37,6 +37,7 @@ from resilient.errors import ConfigError
 from resilient.packages import Packages
 from resilient.patches import patch
 from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
+from resilient.services.versions import Versions
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.optimizer_values import plain_parts
@@ -131,6 +132,7 @@ class Recorder:
         features = {
             "exact=True": is_exact,
             "parallel= or mesh=": has_mesh,
+            "job.versions()": any(isinstance(one, Versions) for one in self._objects.values()),
             "iterable data": any(is_stream(its.dataset) for its in loaders),
             "num_replicas=": any(its.first_world_size != world_size for its in loaders),
         }

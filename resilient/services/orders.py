@@ -205,6 +205,8 @@ class OrderBook:
             for order in self._orders.values():
                 if order.waiting is not None and order.future.cancel():
                     order.waiting.hang_up()
+        # An error holds the frames of the train function, and so its model.
+        self._orders = {key: order for key, order in self._orders.items() if not order.is_void}
 
     def _work(self, name: str) -> None:
         while True:
@@ -221,6 +223,7 @@ class OrderBook:
             else:
                 if order.future.set_running_or_notify_cancel():
                     order.future.set_result(answer)
+            order.load = order.loaded = None  # they may hold the model of an old generation
 
     def _get_answer(self, order: _PendingOrder) -> Any:
         """Give the order until an answer or an error counts."""

@@ -191,7 +191,7 @@ class Versions(Protectable):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
         if self._first < 0:
             steps.check_finite()
-            with steps.sections.begin(name) as section:  # it adds the version to the restored step
+            with steps.sections.begin(name, is_repeated=True) as section:  # it amends the step
                 self._take(steps.step)
                 self._first = steps.step
                 section.end()

@@ -56,8 +56,8 @@ def read(args: Namespace, count_gpus: Callable[[], int]) -> tuple[InstanceSpec, 
     """Return the instances that the options ask for. A mistake raises a ConfigError."""
     given = _pairs("--service", args.service, "COMMAND")
     names = {name for name, _ in given}
-    started = {name for name, text in given if not _is_list(text)}
-    if mixed := started & {name for name, text in given if _is_list(text)}:
+    started = {name for name, text in given if not is_list(text)}
+    if mixed := started & {name for name, text in given if is_list(text)}:
         raise ConfigError(f"--service {min(mixed)}: give either commands or addresses")
     ports = _numbers("--service-port", args.service_port, started)
     num_gpus = _numbers("--service-gpus", args.service_gpus, started)
@@ -78,7 +78,8 @@ def read(args: Namespace, count_gpus: Callable[[], int]) -> tuple[InstanceSpec, 
     return tuple(replace(spec, probe=_probe(spec, probes)) for spec in specs)
 
 
-def _is_list(text: str) -> bool:
+def is_list(text: str) -> bool:
+    """Return whether a value of `--service` has addresses, and no command."""
     return text.startswith(("http://", "https://"))
 
 
@@ -115,7 +116,7 @@ def _probe(spec: InstanceSpec, probes: dict[str, str]) -> str:
 def _url(name: str, text: str) -> str:
     try:
         url = urlsplit(text := text.strip().rstrip("/"))
-        if _is_list(text) and url.hostname and url.port != 0 and not url.username:
+        if is_list(text) and url.hostname and url.port != 0 and not url.username:
             return text
     except ValueError:
         pass

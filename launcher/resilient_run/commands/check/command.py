@@ -42,9 +42,11 @@ from resilient_run.commands.check.compare import (
     noise_of,
     samples_of,
 )
+from resilient_run.services.specs import is_list
 
 MIN_STEPS = 4
 SHOWN_LINES = 12
+SERVICE_OPTIONS = ("--service", "--service-gpus", "--service-port", "--service-probe")
 
 ADVICE = {
     "plain": "Without any fault, the script must train as it does with plain torch. If it does not "
@@ -67,6 +69,8 @@ ADVICE = {
     "stop, failure": "The second start finds the files of the first one. So create directories "
     "with exist_ok=True, and remove the script's own code for resuming. The directory in TMPDIR "
     "needs room for the checkpoints.",
+    "service": "A service has its first weights after a restart. Give all requests to it with "
+    "order() of job.service(), and let each answer depend only on the version and the arguments.",
     "fewer": "The loss depends on how a batch is divided among the ranks. It must be a mean over "
     "the samples of the local batch, without the world size and without samples of other ranks. "
     "If it needs a collective, pass equal_batches=True to job.loader().",
@@ -101,6 +105,10 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     add("--paths", action="store_true", help="run once, and list what a fault does to each value")
     add("--timeout", type=float, default=900, metavar="SECONDS", help="of a run (default: 900)")
     add("--adapt", action="store_true", help="run SCRIPT as with resilient-run --adapt")
+    for name in (*SERVICE_OPTIONS, "--service-timeout"):
+        metavar = "NAME=VALUE" if name in SERVICE_OPTIONS else "SECONDS"
+        with_name = {"dest": "of_services", "type": f"{name}={{}}".format, "default": []}
+        add(name, action="append", metavar=metavar, help="as for resilient-run", **with_name)
     add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
     add("script", metavar="SCRIPT", help="a script with @resilient.train")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script")
@@ -165,6 +173,10 @@ class Checkup:
             kill = f"--inject=kill:rank={rank},step={step}"
             title = f"rank {rank} killed at step {step}"
             self._compare(title, "kill", reference, self._demand, self._trial, kill)
+        for name in self._started_services():
+            kill = f"--inject=kill:service={name},step={steps[first]}"
+            title = f"service {name} killed at step {steps[first]}"
+            self._compare(title, "service", reference, self._demand, self._trial, kill)
         stop_step = steps[len(steps) // 2 | 1]  # odd, and so seldom the beginning of an epoch
         stopped = msgspec.structs.replace(self._trial, stop_step=stop_step)
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
@@ -198,6 +210,12 @@ class Checkup:
         print(f"\nThis is true after {len(run.steps)} steps. A fault resets what is not protected.")
         self._print_notes()
         return 0
+
+    def _started_services(self) -> list[str]:
+        """Return the names of the services that have a command."""
+        given = [word.split("=", 2) for word in self._options.of_services]
+        pairs = [parts[1:] for parts in given if parts[0] == "--service"]
+        return sorted({name for name, text in pairs if not is_list(text)})
 
     def _print_notes(self) -> None:
         for note in dict.fromkeys(self._notes):
@@ -262,8 +280,8 @@ class Checkup:
 
     def _with_plain_torch(self, reference: Recording) -> None:
         title, heading = "plain torch under torchrun", reference.headings[0]
-        if heading.not_plain:
-            _print_row(title, f"does not apply to {heading.not_plain}")
+        if feature := heading.not_plain or "--service" * bool(self._options.of_services):
+            _print_row(title, f"does not apply to {feature}")
             return
         # More than two gradients can be added in different orders.
         allows_rounding = self._demand.allows_rounding or self._num_ranks > 2
@@ -376,7 +394,10 @@ class Checkup:
                 lines = self._start(its, arguments, directory, place)
             recording = read_recording(*starts)
         num_faults = len(recording.headings) - len(starts)
-        if recording.steps and num_faults != bool(fault):
+        hits_service = any(":service=" in option for option in fault)  # no rank may notice this
+        if hits_service and any("did not happen" in line for line in lines):
+            raise RunFailed(_last_lines(lines, "The service was never ready."))
+        if recording.steps and num_faults != (bool(fault) and not hits_service):
             raise RunFailed(_last_lines(lines, f"The run had {num_faults} faults."))
         if trial.stop_step is None:
             if not fault and not trial.is_plain:  # the warnings of the first steps
@@ -403,7 +424,7 @@ class Checkup:
         environment = {k: v for k, v in os.environ.items() if not k.startswith("PET_")}
         trial = msgspec.structs.replace(trial, directory=str(place))
         environment[VARIABLE] = msgspec.json.encode(trial).decode()
-        launch = ["--standalone", f"--log-dir={logs}", *more]
+        launch = ["--standalone", f"--log-dir={logs}", *options.of_services, *more]
         if options.nproc_per_node is not None:
             launch.append(f"--nproc-per-node={options.nproc_per_node}")
         if trial.stop_step is not None:  # the disk may be slow, and no scheduler is waiting
@@ -508,4 +529,4 @@ def _size_of(distance: float) -> str:
 
 
 def _print_row(title: str, result: str) -> None:
-    print(printable(f"{title:30}{result}"), flush=True)
+    print(printable(f"{title:29} {result}"), flush=True)
