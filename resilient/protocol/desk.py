@@ -3,7 +3,7 @@
 Each connection has one conversation, in lines of JSON. No prompt and no answer passes through it.
 
     rank                        desk
-    AskTurn           ->
+    AskTurn           ->        (TurnWithdrawn may follow, and ends the conversation)
                       <-        TurnGiven, or TurnRefused
     VersionLoaded     ->        (only if the rank had to load)
     TurnEnded         ->
@@ -48,6 +48,10 @@ class VersionLoaded(Struct, frozen=True, tag=True):
     """The instance has the ordered version now."""
 
 
+class TurnWithdrawn(Struct, frozen=True, tag=True):
+    """The rank has not touched the instance, and will not, even if its turn is on the way."""
+
+
 class TurnEnded(Struct, frozen=True, tag=True):
     """The rank has its answer, or an error.
 
@@ -78,7 +82,7 @@ class TurnJudged(Struct, frozen=True, tag=True):
     counts: bool
 
 
-ToDesk = AskTurn | BeginChange | VersionLoaded | TurnEnded
+ToDesk = AskTurn | BeginChange | VersionLoaded | TurnWithdrawn | TurnEnded
 FromDesk = TurnGiven | TurnRefused | TurnJudged
 
 

@@ -179,7 +179,7 @@ class BadBatch(Struct, frozen=True):
     ends_data: bool = False
 
 
-_BUGS = {
+BUGS = {
     *("builtins.NameError", "builtins.UnboundLocalError", "builtins.SyntaxError"),
     *("builtins.TypeError", "builtins.AttributeError", "builtins.ZeroDivisionError"),
     *("builtins.KeyError", "builtins.IndexError", "builtins.NotImplementedError"),
@@ -237,7 +237,7 @@ class ErrorInfo(Struct, frozen=True):
     @property
     def is_outage(self) -> bool:
         """Whether something outside the job has failed, so that time may cure the error."""
-        return bool(self.outage or (self.service and self.type_name not in _BUGS))
+        return bool(self.outage or (self.service and self.type_name not in BUGS))
 
     @property
     def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:

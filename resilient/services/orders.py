@@ -21,7 +21,7 @@ import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -30,8 +30,8 @@ import msgspec
 from torch import Tensor
 
 from resilient.errors import ConfigError
-from resilient.outages import outage_of
 from resilient.protocol import desk as talk
+from resilient.protocol.model import BUGS
 from resilient.services.versions import WeightVersion
 from resilient.state.encoding import encode, pack
 from resilient.state.fingerprint import checksum, hash_of
@@ -44,7 +44,7 @@ Loaded = Callable[[str], "str | None"]
 MAX_RUNNING = 256
 """The number of orders that a rank has at the desk for one service. The others wait in the rank."""
 MAX_ATTEMPTS = 3
-"""How often an order may meet an outage at a healthy instance, before the script gets the error."""
+"""How often an order may fail at a healthy instance, before the script gets the error."""
 KEPT_STEPS = 16
 """An answer is kept for this many steps after its order was last given."""
 
@@ -74,13 +74,9 @@ class _DeskLine:
         message: talk.FromDesk = _decode(line)
         return message
 
-    def hang_up(self) -> None:
-        """End the conversation from any thread, also if a data worker has a copy of the socket."""
-        with suppress(OSError):
-            self._socket.shutdown(socket.SHUT_RDWR)
-
     def close(self) -> None:
-        self.hang_up()
+        with suppress(OSError):  # a data worker may have a copy of the socket
+            self._socket.shutdown(socket.SHUT_RDWR)
         self._lines.close()
         self._socket.close()
 
@@ -204,7 +200,7 @@ class OrderBook:
                     queue.pop().future.cancel()
             for order in self._orders.values():
                 if order.waiting is not None and order.future.cancel():
-                    order.waiting.hang_up()
+                    order.waiting.send(talk.TurnWithdrawn())
         # An error holds the frames of the train function, and so its model.
         self._orders = {key: order for key, order in self._orders.items() if not order.is_void}
 
@@ -237,7 +233,8 @@ class OrderBook:
             if attempt.error is None:
                 return attempt.answer
             num_failures += 1
-            if num_failures >= MAX_ATTEMPTS or not outage_of(attempt.error):
+            kind = type(attempt.error)
+            if num_failures >= MAX_ATTEMPTS or f"{kind.__module__}.{kind.__name__}" in BUGS:
                 raise attempt.error
         return None
 
@@ -249,6 +246,8 @@ class OrderBook:
         finally:
             with self._lock:
                 order.waiting = None
+        if order.future.cancelled():
+            raise CancelledError
         if isinstance(turn, talk.TurnRefused):
             raise order.refusal(turn.reason)
         assert isinstance(turn, talk.TurnGiven)
@@ -320,8 +319,8 @@ class Service:
         Args:
             function: makes the request, in another thread. Its result must depend only on the
                 version and on `args`, so put the seed there. It must be defined at the top level of
-                a module. If it fails at a healthy instance, the future gets this error. An error of
-                the connection or of the server is tried three times.
+                a module. If it fails three times at a healthy instance, the future gets the error.
+                It gets a bug such as a NameError at once.
             version: an item of `Job.versions`. None: the service has no weights that change.
             args: numbers, strings, tensors, arrays, and dicts, lists or tuples of them. The
                 function gets copies.

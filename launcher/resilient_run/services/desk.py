@@ -114,7 +114,7 @@ class _RunningService:
     async def serve(self, caller: _Caller, ask: talk.AskTurn) -> None:
         """Have the conversation about one turn."""
         turn = Turn(ask.version, ask.version_step)
-        self._callers[turn] = caller, ask
+        self._callers[turn], message = (caller, ask), None
         try:
             self.turns.add(turn)
             self._begin_turns()
@@ -127,7 +127,7 @@ class _RunningService:
             if isinstance(message, talk.TurnEnded) and self.turns.is_running(turn):
                 await self._judge(caller, turn, message)
         finally:
-            if self.turns.is_loading(turn):
+            if self.turns.is_loading(turn) and not isinstance(message, talk.TurnWithdrawn):
                 self._instance_of(turn).give_up("may have a part of a version")
             was_running = self.turns.is_running(turn)
             self.turns.end(turn)

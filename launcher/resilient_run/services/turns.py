@@ -82,12 +82,12 @@ class Turns:
             self._changed.add(turn.number)
 
     def end(self, turn: Turn) -> None:
-        """Forget a turn, whether it waits or runs. A load that has not ended needs `lose` first."""
+        """Forget a turn, whether it waits or runs. A load that has begun needs `lose` first."""
         self._unplaced.pop(turn, None)
         if turn.number is None:
             return
         one = self.instances[turn.number]
-        assert one.loading is not turn
+        one.loading = None if one.loading is turn else one.loading
         one.waiting.pop(turn, None)
         one.running.discard(turn)
         if not one.running:

@@ -37,7 +37,7 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
     wrapped.__cause__ = error
     errors = error, wrapped, late.value, KeyError()
     assert [failure.describe(one).service for one in errors] == ["a", "a", "b", ""]
-    assert process.context.page.services()["a"] == (3, 2, 0.0)
+    assert process.context.page.services()["a"] == (3, 2, 0.0, 0)
     assert process.context.page.service_wait() is None
 
 

@@ -72,7 +72,7 @@ def read(path):
 
 
 @resilient.train(
-    parallel=resilient.Parallel(tensor=2, shard_data=True) if ARGS.kind == "mesh" else None
+    parallel=resilient.Parallel(tensor=(2,), shard_data=True) if ARGS.kind == "mesh" else None
 )
 def main(job):
     model, output_of = build(job)
