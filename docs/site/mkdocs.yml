@@ -31,6 +31,7 @@ nav:
       - Parallelism: guide/parallel.md
       - Experts and long contexts: guide/meshes.md
       - Slow links: guide/diloco.md
+      - Reinforcement learning: guide/engines.md
       - Hugging Face Trainer: guide/huggingface-trainer.md
       - TRL: guide/trl.md
       - Accelerate: guide/accelerate.md

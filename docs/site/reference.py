@@ -43,6 +43,9 @@ API = (
     ("resilient/state/objects/protectable.py", "Protectable", "resilient.Protectable"),
     ("resilient/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
     ("resilient/gradients/pipeline.py", "Pipeline", "The pipeline"),
+    ("resilient/services/versions.py", "Versions", "resilient.Versions"),
+    ("resilient/services/versions.py", "WeightVersion", "resilient.WeightVersion"),
+    ("resilient/services/orders.py", "Service", "resilient.Service"),
     ("resilient/loop/diloco.py", "DiLoCo", "resilient.DiLoCo"),
     ("launcher/resilient_run/commands/launch/local.py", "launch", "resilient.launch"),
     (

@@ -53,7 +53,7 @@ from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
 from resilient.services.orders import Load, Loaded, Service
-from resilient.services.publishing import Publisher
+from resilient.services.publishing import VersionWriter
 from resilient.services.versions import Versions
 from resilient.services.waiting import ServiceWaits
 from resilient.setup import first_call, first_weights, roll_backs, starts
@@ -380,7 +380,7 @@ class TrainCall:
         calls = self.generation_context, steps.votes.wait_for_all, context.page.progress
         for name, value in sorted(objects.items()):
             if isinstance(value, Versions) and not self.is_rehearsal:
-                value.attach(name, context, steps, functools.partial(Publisher, *calls))
+                value.attach(name, context, steps, functools.partial(VersionWriter, *calls))
 
     # ------------------------------------------------------------ the state
 

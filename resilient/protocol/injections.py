@@ -105,6 +105,15 @@ class Injection(msgspec.Struct, frozen=True):
         )
 
 
+def _check_service(spec: str, kind: str, values: dict[str, str]) -> None:
+    is_simple = kind in ("kill", "stop") and values.keys() <= {"service", "step", "times"}
+    if "service" in values and not (is_simple and values["service"]):
+        raise ConfigError(
+            f"--inject {spec!r}: a service takes kill or stop with step= and times=, as in "
+            "kill:service=gen,step=40"
+        )
+
+
 def parse(spec: str) -> Injection:
     """Return the fault that a text like ``stop:rank=0,step=7,at=after-step`` describes.
 
@@ -125,12 +134,7 @@ def parse(spec: str) -> Injection:
         if key in values:
             raise ConfigError(f"--inject {spec!r}: {key} is given twice")
         values[key] = value
-    is_simple = kind in ("kill", "stop") and values.keys() <= {"service", "step", "times"}
-    if "service" in values and not (is_simple and values["service"]):
-        raise ConfigError(
-            f"--inject {spec!r}: a service takes kill or stop with step= and times=, as in "
-            "kill:service=gen,step=40"
-        )
+    _check_service(spec, kind, values)
     at = values.get("at", "batch")
     if at not in POINTS:
         raise ConfigError(f"--inject {spec!r}: unknown point at={at}; points: {', '.join(POINTS)}")

@@ -115,7 +115,7 @@ class _PendingOrder:
         return future.cancelled() or (future.done() and future.exception() is not None)
 
 
-class _Attempt:
+class _TurnWork:
     """Calls the functions of the script in one turn.
 
     Attributes:
@@ -226,7 +226,7 @@ class OrderBook:
         num_failures = 0
         while not order.future.cancelled():
             with closing(_DeskLine(self._path)) as line:
-                attempt = _Attempt(order, self._wait_for_turn(order, line), line)
+                attempt = _TurnWork(order, self._wait_for_turn(order, line), line)
                 start_thread(f"resilient-turn-{order.ask.service}", attempt.run)
                 if line.receive() != talk.TurnJudged(True):
                     continue

@@ -79,7 +79,7 @@ class Contents(NamedTuple):
         return {**self.texts, f"{self.stem}.safetensors.index.json": json.dumps(index, indent=2)}
 
 
-class Publisher:
+class VersionWriter:
     """Writes to one directory in one generation. All calls are collective, also the constructor.
 
     Args:

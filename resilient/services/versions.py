@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.services.publishing import Contents, Publisher
+from resilient.services.publishing import Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.finite import FINITE, grade_of
 from resilient.state.objects.protectable import Protectable
@@ -180,12 +180,12 @@ class Versions(Protectable):
         self._steps[index] = step
         self._cached_names.pop(step, None)
 
-    def attach(self, name: str, context: ProcessContext, steps: Steps, publisher: Any) -> None:
+    def attach(self, name: str, context: ProcessContext, steps: Steps, writer: Any) -> None:
         """Add the versions to the steps, after the state was restored. Collective.
 
         Args:
             name: of this object in the state.
-            publisher: makes a `Publisher` for a directory.
+            writer: makes a `VersionWriter` for a directory.
         """
         if not (parent := self._directory or context.node_directory):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
@@ -206,7 +206,7 @@ class Versions(Protectable):
             steps.begin_call()
             return steps.step
 
-        self._cache = _Published(publisher(Path(parent, name)), steps.check_finite, step)
+        self._cache = _Published(writer(Path(parent, name)), steps.check_finite, step)
         context.protected.live.known_writes.learn(late=True)
         steps.before_commit.append(take_if_due)
         steps.between_steps.insert(0, self._publish)  # a task of `job.every` may give orders
@@ -227,7 +227,7 @@ class Versions(Protectable):
             index = self._steps.index(step)
             cache.publish(step, self._contents(index), grade_of(*self._slots[index].values()))
         self._cached_names = {step: one.name for step, one in cache.versions.items() if one}
-        cache.publisher.remove_except(self._cached_names.values())
+        cache.writer.remove_except(self._cached_names.values())
 
     def _contents(self, index: int) -> Contents:
         """Return the files of a version, in the layout of transformers or of PEFT."""
@@ -250,19 +250,17 @@ class _Published:
     """
 
     def __init__(
-        self, publisher: Publisher, check_finite: Callable[[], None], step: Callable[[], int]
+        self, writer: VersionWriter, check_finite: Callable[[], None], step: Callable[[], int]
     ) -> None:
-        self.publisher, self.check_finite, self.step = publisher, check_finite, step
+        self.writer, self.check_finite, self.step = writer, check_finite, step
         self.versions: dict[int, WeightVersion | None] = {}
         self._num_published = 0
 
     def adopt(self, names: dict[int, str]) -> None:
         """Take the files that an earlier call has left for all ranks. Collective."""
-        paths = {step: self.publisher.directory / name for step, name in names.items()}
+        paths = {step: self.writer.directory / name for step, name in names.items()}
         lacks = [not (names[step] and path.is_dir()) for step, path in paths.items()]
-        for (step, path), is_missing in zip(
-            paths.items(), self.publisher.maxima(lacks), strict=True
-        ):
+        for (step, path), is_missing in zip(paths.items(), self.writer.maxima(lacks), strict=True):
             if not is_missing:
                 self.versions[step] = WeightVersion(path.name, path, step)
 
@@ -274,7 +272,7 @@ class _Published:
             layout = [(key, value.shape) for key, value in contents.tensors.items()]
             digest = digest_of(repr((layout, checksums_of(whole))).encode()) >> 1
         self._num_published += 1
-        worst, highest, negated_lowest = self.publisher.maxima([grade, digest, -digest])
+        worst, highest, negated_lowest = self.writer.maxima([grade, digest, -digest])
         if worst != FINITE:
             self.versions[step] = None
         elif highest != -negated_lowest:
@@ -283,7 +281,7 @@ class _Published:
                 "pipeline or the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
             )
         else:
-            path = self.publisher.write(contents)
+            path = self.writer.write(contents)
             self.versions[step] = WeightVersion(path.name, path, step)
 
 

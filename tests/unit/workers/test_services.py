@@ -24,7 +24,7 @@ def test_the_sums_outlive_workers_and_count_each_wait_once() -> None:
     for events in (reports, reports[-2:], reports[::-1]):
         records = tuple(Record(0.0, event, Phase.RUNNING, ()) for event in events)
         journal = Journal("", Header(VERSION, Config(), 0.0, 0.0), records)
-        assert summarize(journal).services == {"a": (9, 3, 5.0)}
+        assert summarize(journal).services == {"a": (9, 3, 5.0, 0)}
 
 
 def test_the_reports_of_a_job_do_not_grow_with_its_nodes() -> None:

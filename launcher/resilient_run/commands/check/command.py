@@ -107,8 +107,10 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     add("--adapt", action="store_true", help="run SCRIPT as with resilient-run --adapt")
     for name in (*SERVICE_OPTIONS, "--service-timeout"):
         metavar = "NAME=VALUE" if name in SERVICE_OPTIONS else "SECONDS"
-        with_name = {"dest": "of_services", "type": f"{name}={{}}".format, "default": []}
-        add(name, action="append", metavar=metavar, help="as for resilient-run", **with_name)
+        add(
+            name, action="append", dest="of_services", default=[], type=f"{name}={{}}".format,
+            metavar=metavar, help="as for resilient-run",
+        )  # fmt: skip
     add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
     add("script", metavar="SCRIPT", help="a script with @resilient.train")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script")

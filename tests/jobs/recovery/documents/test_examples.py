@@ -46,12 +46,12 @@ def trains_on_the_gpu(request: pytest.FixtureRequest, emulated_gpus: str | None)
 
 
 def test_no_program_is_left_out() -> None:
-    """This file and the two files test_pages.py run exactly these programs."""
+    """This file, the files test_pages.py and test_orders.py run exactly these programs."""
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
         "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
         "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream", "deepspeed_loop",
-        "titan_config", "moe",
+        "titan_config", "moe", "async_rl",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
