@@ -179,7 +179,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
-        _check_lookahead(lookahead, prefetcher)
+        num_later = _largest_num_later(lookahead, prefetcher)
         check_numbers(
             batch_size=batch_size,
             accumulate=accumulate,
@@ -209,7 +209,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
             context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
             is_summed=self._normalization is Normalization.STEP,
-            fills_steps=isinstance(self, FrameworkLoader), lookahead=lookahead or 0,
+            fills_steps=isinstance(self, FrameworkLoader), lookahead=num_later,
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
         self._pin = (
@@ -747,13 +747,15 @@ def _check_options(options: dict[str, Any]) -> None:
         raise ConfigError(f"num_workers must be 0 or more, not {num_workers!r}")
 
 
-def _check_lookahead(lookahead: int | None, prefetcher: Prefetcher | None) -> None:
+def _largest_num_later(lookahead: int | None, prefetcher: Prefetcher | None) -> int:
+    """Return how many batches may follow the current one in a list, or raise ConfigError."""
     check_lookahead(lookahead)
     if lookahead is not None and prefetcher is not None:
         raise ConfigError(
             f"job.loader() cannot rebuild this {type(prefetcher.iterable).__name__} with "
             "lookahead=, because both read ahead: pass its DataLoader, and do its work in the loop"
         )
+    return lookahead or 0
 
 
 def _check_division(division: Division, is_iterable: bool) -> None:

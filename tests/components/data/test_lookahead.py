@@ -306,7 +306,8 @@ def test_a_kept_loader_has_the_same_lists_after_a_fault(name):
     training = KeptTraining(
         KEPT[name], lambda _, batches: train_on(batches), lookahead=2, state_every=1
     )
-    assert joined(training.until(2, fault) for fault in (1, 6, 7, 9, 15, None)) == expected
+    faults = 1, 6, 7, 9, len(expected) - 1, None  # a state needs many steps without a fault
+    assert joined(training.until(2, fault) for fault in faults) == expected
     assert not any(training.ways)
 
 
