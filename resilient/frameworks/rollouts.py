@@ -29,15 +29,23 @@ _VALUES = ("_step", "entropy_coef", "_last_world_entropy")
 def has_rollouts(trainer: Any) -> bool:
     """Return whether a trainer generates its data.
 
+    The trainers that do so share no base class, and some of them keep no rollouts. But each of
+    their configurations has a temperature. That of the script's own subclass means nothing.
+
     Raises:
         ConfigError: this release of TRL keeps the rollouts under other names.
     """
-    for kind in type(trainer).__mro__:
-        if kind.__module__.startswith("trl."):
-            require(ROLLOUTS.get(kind.__name__, {}))
-            if getattr(trainer.args, "use_adaptive_entropy", False):
-                require(ADAPTIVE_ENTROPY)
-    return hasattr(trainer, "_buffered_inputs")
+    for kind in filter(_is_of_trl, type(trainer).__mro__):
+        require(ROLLOUTS.get(kind.__name__, {}))
+        if getattr(trainer.args, "use_adaptive_entropy", False):
+            require(ADAPTIVE_ENTROPY)
+    configurations = (kind for kind in type(trainer.args).__mro__ if _is_of_trl(kind))
+    samples = any(hasattr(kind, "temperature") for kind in configurations)
+    return samples or hasattr(trainer, "_buffered_inputs")
+
+
+def _is_of_trl(kind: type) -> bool:
+    return kind.__module__.startswith("trl.")
 
 
 class Rollouts(Replicated):

@@ -6,6 +6,8 @@ If a new release of a framework fails here, the test names the part of the adapt
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import importlib
 import inspect
 import io
 import sys
@@ -83,6 +85,49 @@ def check_trl(out: str) -> None:
             job.adapt(trainer)
 
     main()
+
+
+def check_generating_trainers(out: str) -> None:
+    """Find all trainers of TRL. Their constructors would need models and servers."""
+    import trl
+
+    from resilient.frameworks.rollouts import has_rollouts
+
+    @dataclasses.dataclass
+    class OwnConfig(trl.SFTConfig):
+        temperature: float = 2.0
+
+    def trainer_with(kind: type, configuration: type) -> Any:
+        trainer = trainer_of_transformers(out)
+        trainer.__class__, trainer.args.__class__ = kind, configuration
+        return trainer
+
+    def class_in(path: Path, suffix: str) -> type:
+        name = ".".join(path.relative_to(root.parent).with_suffix("").parts)
+        found = vars(importlib.import_module(name)).items()
+        return next(kind for key, kind in found if key.endswith(suffix) and kind.__module__ == name)
+
+    @resilient.train
+    def main(job: resilient.Job) -> None:
+        assert not has_rollouts(trainer_with(trl.SFTTrainer, OwnConfig))
+        for path in root.rglob("*_trainer.py"):
+            settings = path.with_name(path.name.replace("_trainer", "_config"))
+            if not settings.exists():
+                continue
+            trainer = trainer_with(class_in(path, "Trainer"), class_in(settings, "Config"))
+            if not has_rollouts(trainer):
+                with_given_data.add(type(trainer).__name__.removesuffix("Trainer"))
+            elif not isinstance(trainer, trl.GRPOTrainer | trl.RLOOTrainer):
+                refused.add(name := type(trainer).__name__)
+                with pytest.raises(resilient.ConfigError, match=f"does not support {name}: of the"):
+                    job.adapt(trainer)
+
+    root, with_given_data, refused = Path(trl.__file__).parent, set(), set()
+    main()
+    assert with_given_data == {"_Base", "SFT", "DPO", "KTO", "Reward", "CPO", "ORPO"}, (
+        with_given_data
+    )
+    assert {"AsyncGRPOTrainer", "OnlineDPOTrainer", "GKDTrainer"} <= refused
 
 
 def check_early_arguments(out: str) -> None:
@@ -183,9 +228,7 @@ def check_refusals(out: str) -> None:
     main()
 
 
-@pytest.mark.parametrize(
-    "name", ["transformers", "trl", "early_arguments", "accelerate", "lightning", "refusals"]
-)
+@pytest.mark.parametrize("name", [name[6:] for name in dir() if name.startswith("check_")])
 def test_contract(warm, tmp_path, name):
     """Each check has its own process, because the frameworks keep state in the process."""
     assert "checked" in run_alone(warm, tmp_path / "log", Path(__file__), name, str(tmp_path))
