@@ -269,6 +269,9 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id,
                                     ncclConfig_t*) {
   return create(comm, id.internal, size, rank);
 }
+ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int rank) {
+  return create(comm, id.internal, size, rank);
+}
 // An abort of the parent ends the wait for its ranks.
 ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* comm, ncclConfig_t*) {
   NEEDS_VALID(parent);
