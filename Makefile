@@ -65,11 +65,11 @@ ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor 
 ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-sample test-gpu-nccl2
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-gpu-all test-slurm test-kubernetes test-ray
+	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
@@ -111,6 +111,9 @@ test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSp
 	  -k 'not zero2-offload' tests/jobs/recovery/programs/test_releases.py tests/jobs/recovery/large/test_deepspeed.py
 
 programs-venv: $(GPU_VENV)-programs/.programs gpu-venv
+
+test-vllm: $(GPU_VENV)/.vllm gpu-venv ## test TRL with the weight transfer of vLLM (three GPUs, or emulated ones)
+	PYTHONPATH=$(call SITE_OF,$(<D))/other-vllm $(PYTEST) --device cuda tests/jobs/recovery/inference/test_vllm.py
 
 test-megatron: megatron-venv ## test Megatron-Core and the loop of Megatron-LM (Python 3.12 or later, or micromamba)
 	$(GPU_VENV)-megatron/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
@@ -223,6 +226,7 @@ PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cud
 PACKAGES.megatron   := -e '.[dev,megatron]' $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 PACKAGES.optimizers := pytorch_optimizer timm bitsandbytes torchao
+PACKAGES.vllm       := vllm pybase64 peft
 PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
   mosaicml-streaming brotli catalogue cramjam python-snappy zstd \
   'grain; python_version >= "3.11"' array-record etils portpicker zipp
@@ -301,6 +305,9 @@ endef
 	$(INSTALL_APART)
 
 %/.loaders: %/.frameworks
+	$(INSTALL_APART)
+
+%/.vllm: %/.gpu
 	$(INSTALL_APART)
 
 unfinished:

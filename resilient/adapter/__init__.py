@@ -20,6 +20,8 @@ from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView, Shard
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.internals import Internals
+from resilient.state.threads import start_thread
+from resilient.stderr import say
 from resilient.torch_private.tensors import local_tensor, look_into
 
 __all__ = [
@@ -49,5 +51,7 @@ __all__ = [
     "note_untested",
     "patch",
     "require",
+    "say",
+    "start_thread",
     "when_imported",
 ]

@@ -20,11 +20,16 @@ from resilient.patches import patch
 
 
 class CallPlace(NamedTuple):
-    """The device and the rank of a call of the train function, and the step that it restores."""
+    """The device and the rank of a call of the train function, and the step that it restores.
+
+    Attributes:
+        loop: serves code that runs before `job.adapt`. None in the plain run of `resilient check`.
+    """
 
     device: torch.device
     rank: int
     step: int
+    loop: Loop | None = None
 
 
 class Program(NamedTuple):

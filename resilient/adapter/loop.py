@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -42,6 +43,7 @@ class Loop(Protocol):
         is_repeated: the train function was called before, also in an earlier start.
         resizing_option: the option with which the number of ranks may change, or "".
         has_mesh: the train function has `mesh=`; see `Adapter.takes_mesh`.
+        is_rehearsal: a spare only pretends to be a rank, so it must change nothing outside.
     """
 
     device: torch.device
@@ -50,6 +52,7 @@ class Loop(Protocol):
     is_repeated: bool
     resizing_option: str
     has_mesh: bool
+    is_rehearsal: bool
 
     @property
     def first_world_size(self) -> int:
@@ -153,6 +156,17 @@ class Loop(Protocol):
         If an instance of `--service` listens at this port of this node, it gets a new process
         unless the block comes to its end. Otherwise it could wait for a dead rank for ever.
         """
+
+    def aborting_too(self, abort: Callable[[], None]) -> AbstractContextManager[None]:
+        """Let a fault during the block also abort a communicator of NCCL that torch does not know.
+
+        Args:
+            abort: is called in another thread, maybe several times. If it does not return, the
+                rank gets a new process.
+        """
+
+    def wait(self, future: Future[Any], *, name: str) -> Any:
+        """See `Job.wait`."""
 
     def show_total(self, num_steps: int) -> None:
         """Tell the agent with which step the training will end."""

@@ -16,9 +16,10 @@ from resilient.state.objects.nested import with_parts
 REGISTERED = [
     # Other packages come first, so that they can adapt their subclasses of a known trainer.
     *sorted((its.name, its.value) for its in entry_points(group="resilient.adapters")),
-    # These two must also prepare a train function that imports its framework itself.
+    # These three must also prepare a train function that imports its framework itself.
     ("torch", "resilient.frameworks.fabric:LightningSupport"),
     ("torch", "resilient.frameworks.accelerate:AccelerateSupport"),
+    ("torch", "resilient.frameworks.vllm_server:VllmSupport"),
     ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
     ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),

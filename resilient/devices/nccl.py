@@ -26,6 +26,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -548,6 +549,7 @@ class Aborts:
         # id of a backend -> the backend and its thread. The reference keeps the id unique.
         self._threads: dict[int, tuple[Any, threading.Thread]] = {}
         self._spared: set[int] = set()
+        self._others: dict[int, Any] = {}  # see `including`
         self._has_left = threading.Event()
 
     def begin(self, *backends: Any, is_in_use: bool = False) -> None:
@@ -563,7 +565,7 @@ class Aborts:
         if not is_in_use:
             self._has_left.set()
         with self._lock:
-            for backend in backends or communicators():
+            for backend in backends or [*communicators(), *self._others.values()]:
                 if id(backend) in self._threads or id(backend) in self._spared:
                     continue
                 thread = threading.Thread(
@@ -586,6 +588,18 @@ class Aborts:
             yield
         finally:
             self._spared.discard(id(backend))
+
+    @contextmanager
+    def including(self, abort: Callable[[], None]) -> Iterator[None]:
+        """Let an abort of all communicators also call this function, during the block."""
+        other = SimpleNamespace(abort=abort)
+        with self._lock:
+            self._others[id(other)] = other
+        try:
+            yield
+        finally:
+            with self._lock:
+                del self._others[id(other)]
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for all aborts that have begun. Return False if one does not end in this time."""

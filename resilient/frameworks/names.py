@@ -56,6 +56,15 @@ ROLLOUTS: dict[str, Names] = {
     "RLOOTrainer": {"trl/trainer/rloo_trainer": "_buffered_inputs _step"},
 }
 ADAPTIVE_ENTROPY: Names = {"trl/trainer/grpo_trainer": "_last_world_entropy entropy_coef"}
+VLLM_SERVER: Names = {
+    # Releases without `_merge_lora` merge an adapter into the parameters, which changes their bits.
+    "trl/generation/vllm_generation": "_merge_lora image_features reset_prefix_cache sync_weights "
+    "update_named_params vllm_client",
+    "trl/generation/vllm_client": "base_url close_communicator communicator get_server_info "
+    "group_port init_communicator session",
+    "vllm/distributed/device_communicators/pynccl": "PyNcclCommunicator all_reduce broadcast "
+    "destroy",
+}
 SUMS_OF_TRL = Feature(
     "the values that TRL logs may begin again after a recovery",
     {"trl/trainer/sft_trainer": "_metrics _total_train_tokens"},

@@ -21,6 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from resilient.adapter import ConfigError, Loop, Replicated, dump, gather, load, patch, require
 from resilient.adapter.data import FrameworkLoader, is_stream
 from resilient.frameworks.names import ADAPTIVE_ENTROPY, ROLLOUTS
+from resilient.frameworks.vllm_server import GuardedGeneration
 
 _VALUES = ("_step", "entropy_coef", "_last_world_entropy")
 """The number of backward passes, and the state of GRPO's adaptive entropy bonus."""
@@ -63,7 +64,7 @@ class Rollouts(Replicated):
                 "data, it supports GRPOTrainer and RLOOTrainer"
             )
         if args.use_vllm:
-            raise ConfigError("job.adapt() does not support use_vllm=True: remove it")
+            GuardedGeneration(job, trainer)
         self._trainer, self._world_size = trainer, job.world_size
         self._period = args.steps_per_generation * args.num_iterations  # in backward passes
         self._of_ranks: list[bytes] = []

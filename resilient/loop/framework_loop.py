@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.kept import is_standard, plain_sampler_of
 from resilient.data.loader import FrameworkLoader
+from resilient.devices import nccl
 from resilient.errors import ConfigError
 from resilient.loop.sections import Section
 from resilient.notices import say_once
@@ -56,6 +58,7 @@ class FrameworkLoop:
         self.is_repeated = call.is_repeated
         self.resizing_option = call.context.resizing_option
         self.has_mesh = call.context.has_own_mesh
+        self.is_rehearsal = call.is_rehearsal
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property
@@ -146,6 +149,12 @@ class FrameworkLoop:
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:
         return self._call.context.orders.changing(port)
+
+    def aborting_too(self, abort: Callable[[], None]) -> AbstractContextManager[None]:
+        return nccl.aborts.including(abort)
+
+    def wait(self, future: Future[Any], *, name: str) -> Any:
+        return self._call.services.wait(future, name, None)
 
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)

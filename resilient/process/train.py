@@ -45,6 +45,7 @@ from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo
 from resilient.loop.epochs import AlreadyReturned
+from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.injector import Injector
 from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
@@ -206,7 +207,7 @@ def train(
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
-                    adapters.begin_call(call.place)
+                    adapters.begin_call(call.place._replace(loop=FrameworkLoop(call, {})))
                     libraries.begin_call(call.steps.check, is_rehearsal=call.is_rehearsal)
                     with suppress(AlreadyReturned):
                         result = fn(Job(call), *args, **kwargs)

@@ -81,7 +81,11 @@ def check_trl(out: str) -> None:
         with pytest.raises(resilient.ConfigError, match="does not support Trainer: of the"):
             job.adapt(trainer)
         trainer.__class__ = trl.GRPOTrainer
-        with pytest.raises(resilient.ConfigError, match="does not support use_vllm"):
+        trainer.args.vllm_mode = "colocate"
+        with pytest.raises(resilient.ConfigError, match='set vllm_mode="server"'):
+            job.adapt(trainer)
+        trainer.args.vllm_mode, trainer.rollout_func = "server", print
+        with pytest.raises(resilient.ConfigError, match="does not support rollout_func"):
             job.adapt(trainer)
 
     main()
